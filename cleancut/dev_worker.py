@@ -3,7 +3,8 @@
 It differs from a production worker in three ways. A message becomes a dead letter at its first failure, which gives the
 error to its caller. Dead letters are retried at each start. And a shutdown waits for an open debugger.
 
-Usage: ``python -m cleancut.dev_worker MODULE:AGENTS FOLDER HTTP PIPE``. It shuts down when the pipe closes.
+Usage: ``python -m cleancut.dev_worker MODULE:AGENTS FOLDER HTTP NEW_KINDS PIPE``. Commas separate the kinds. It shuts
+down when the pipe closes.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from protocol.errors import ConfigError, SnapshotError
 from protocol.limits import LEAVE_SECONDS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
 _EXIT_SECONDS: Final = LEAVE_SECONDS + 5
 """After this long, a shutdown is taken to be stuck, for example behind an endless loop in a handler."""
@@ -81,7 +82,7 @@ def _flatten(app: object) -> Iterator[tuple[Any, Any]]:
         yield app, app
 
 
-def participant_for(app: object, folder: str, http: str) -> Participant:
+def participant_for(app: object, folder: str, http: str, new_kinds: Sequence[str] = ()) -> Participant:
     """Create the participant for what ``MODULE:AGENTS`` names. This changes the agent classes' failure policies."""
     agents = []
     hosts = {}
@@ -117,6 +118,7 @@ def participant_for(app: object, folder: str, http: str) -> Participant:
         folder=folder,
         database="",
         http=http,
+        new_kinds=new_kinds,
     )
     program = participant._program  # noqa: SLF001 - internal API
     program.has_all_kinds = True
@@ -184,12 +186,12 @@ def _print_import_error(error: BaseException) -> None:
     summary.print()
 
 
-async def _serve(app: object, folder: str, http: str, shutdown: _Shutdown) -> None:
+async def _serve(app: object, folder: str, http: str, new_kinds: Sequence[str], shutdown: _Shutdown) -> None:
     task = asyncio.current_task()
     assert task is not None, "`asyncio.run` creates one"
     # Cancelling also ends a start that is waiting for code that can load the saved state.
     shutdown.begin = lambda: task.get_loop().call_soon_threadsafe(task.cancel)
-    async with participant_for(app, folder, http) as participant:
+    async with participant_for(app, folder, http, new_kinds) as participant:
         for agent in participant.stopped:
             await participant.resume_agent(agent)
         api = f", API at http://{participant.http_address}" if http else ""
@@ -199,7 +201,7 @@ async def _serve(app: object, folder: str, http: str, shutdown: _Shutdown) -> No
             pass  # the iteration raises if the participant fails
 
 
-def main(spec: str, folder: str, http: str, pipe: str) -> int:
+def main(spec: str, folder: str, http: str, new_kinds: str, pipe: str) -> int:
     """Run the agents until the parent asks for a shutdown, and return the exit code."""
     # Ctrl-C reaches the parent too, which decides. Unlike SIG_IGN, a handler is not inherited by steps' subprocesses.
     signal.signal(signal.SIGINT, lambda *_: None)
@@ -210,7 +212,7 @@ def main(spec: str, folder: str, http: str, pipe: str) -> int:
     try:
         app = load("the app", spec, "agents", agents_of)
         with suppress(asyncio.CancelledError):
-            asyncio.run(_serve(app, folder, http, shutdown))
+            asyncio.run(_serve(app, folder, http, new_kinds.split(",") if new_kinds else (), shutdown))
     except Failure as failure:
         _print_import_error(failure.__cause__ or failure)
         note(f"cleancut: {failure.message}")

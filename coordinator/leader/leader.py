@@ -123,6 +123,7 @@ from protocol.control.messages import (
     StreamBroken,
     Suspend,
     TopologyAccepted,
+    UsedKinds,
 )
 from protocol.control.tasks import LimitWait
 from protocol.ids import Instant
@@ -659,6 +660,8 @@ class Leader:
                 self._heartbeat(lease, message, now)
             case PeerReached():
                 self.reachability.answered(lease, message)
+            case UsedKinds():
+                self._members.renames.answered(message)
             case RenewLease():
                 self._effect_leases.renew(lease, message.asked_at, now)
             case PermitReport():

@@ -24,7 +24,7 @@ import msgspec
 
 from coordinator.leader.placement import newest_versions
 from coordinator.leader.probing import Prober, has_port
-from coordinator.leader.renamed_kinds import suspected_rename
+from coordinator.leader.renamed_kinds import RenameCheck
 from coordinator.ledger import (
     AnnounceCommand,
     DismissCommand,
@@ -125,6 +125,7 @@ class Members:
         self._where = where
         self._settle_ns = settle_ns
         self._prober = Prober(context)
+        self.renames = RenameCheck(context)
         self._tasks: dict[str, TaskControl] = {}
         self._gaps = NO_GAPS
         """The gaps (periods whose steps may be unrecorded) as last sent to the participants."""
@@ -274,6 +275,7 @@ class Members:
     def take_waiting(self, now: Instant) -> Iterator[int]:
         """Process the queued registrations, and yield the sessions that were resumed."""
         context = self._context
+        self.renames.keep_only(self._waiting)
         for connection, (message, newest_session) in list(self._waiting.items()):
             if message.participant in self._proposed:
                 continue  # another process of this name is being registered: its outcome decides
@@ -301,7 +303,10 @@ class Members:
                 self.refuse_for_now(connection, f"{known.stands_in} has started to recover {known.id} meanwhile")
                 continue
             is_start = not message.session and not message.stands_in
-            if is_start and (rename := suspected_rename(context.ledger.state, message)):
+            rename = self.renames.refusal_reason(connection, message, now) if is_start else ""
+            if rename is None:
+                continue
+            if rename:
                 del self._waiting[connection]
                 self._refuse(connection, "renamed-kind", rename)
                 continue

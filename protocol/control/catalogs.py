@@ -7,7 +7,7 @@ forward them to all workers. `participant.agents.versions` builds and interprets
 import binascii
 import zlib
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -21,6 +21,9 @@ LEVEL_ENTRY: Final = "cleancut.strict"
 format 7 has only a boolean in the registration, and is left out if that boolean suffices."""
 FIELDS_ENTRY: Final = "cleancut.fields"
 """The name of another entry without a kind. The one value of its one node is msgpack: kind -> `DeclaredState`."""
+_OF_EVERY_WORKFLOW: Final = "workflow.AwaitEnd"
+_NO_HANDLERS: Final = frozenset({"cleancut.state", "SayWith"})
+"""Entries that stand for no handler of their own: the summary of the state, and a subclass of ``Say``."""
 
 
 class Catalog(msgspec.Struct, frozen=True):
@@ -37,6 +40,27 @@ class CatalogStatus(msgspec.Struct, frozen=True):
 
     catalog: Catalog
     live: bool
+
+
+class Traits(msgspec.Struct, frozen=True, kw_only=True):
+    """The names by which a kind is recognized after a rename."""
+
+    fields: frozenset[str] = frozenset()
+    """For a workflow: its arguments, each in parentheses."""
+    messages: frozenset[str] = frozenset()
+
+
+NO_TRAITS: Final = Traits()
+
+
+class _Field(msgspec.Struct, array_like=True):
+    names: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+
+
+class _Node(msgspec.Struct):
+    """As much of `participant.agents.versions.shapes.Node` as `kind_traits` reads."""
+
+    fields: tuple[_Field, ...] = ()
 
 
 def decode_entries(data: str, entries: type[list[_Entry]]) -> list[_Entry]:
@@ -64,10 +88,18 @@ def declared_states(data: str) -> dict[str, DeclaredState]:
     return {}
 
 
-def kind_structures(data: str) -> dict[str, frozenset[object]]:
-    """Return a value for each kind in `Catalog.data`. It is equal for kinds with the same state and message types."""
-    by_kind: dict[str, list[object]] = {}
-    for (kind, name, version), shape in decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]]):
-        # The message that starts a workflow is named after its kind, so a rename changes both.
-        by_kind.setdefault(kind, []).append((name.removeprefix(kind), version, bytes(shape)))
-    return {kind: frozenset(entries) for kind, entries in by_kind.items()}
+def kind_traits(data: str) -> dict[str, Traits]:
+    """Return the traits of each kind in `Catalog.data`."""
+    entries: dict[str, dict[str, tuple[_Node, ...]]] = {}
+    for (kind, name, _), shape in decode_entries(data, list[tuple[tuple[str, str, int], tuple[_Node, ...]]]):
+        entries.setdefault(kind, {})[name] = shape
+    traits = {}
+    for kind, declared in declared_states(data).items():
+        messages = entries.get(kind, {})
+        if _OF_EVERY_WORKFLOW in messages:
+            # All workflows have the same fields and handlers. The message that starts one is named after its kind.
+            arguments = [field.names[0] for node in messages.get(kind, ())[:1] for field in node.fields]
+            traits[kind] = Traits(fields=frozenset(f"({name})" for name in arguments or [""]))
+        else:
+            traits[kind] = Traits(fields=frozenset(declared.fields), messages=frozenset(messages.keys() - _NO_HANDLERS))
+    return traits

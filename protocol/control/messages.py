@@ -107,8 +107,6 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Kinds whose agents are meant to start empty."""
     rewrites: bool | msgspec.UnsetType = msgspec.UNSET
     """It understands `PrepareFull` and `CheckObjects`, which version 0.6.0 does not."""
-    stateless: bool | msgspec.UnsetType = msgspec.UNSET
-    """Set if none of its agent classes has state."""
     dials: bool | msgspec.UnsetType = msgspec.UNSET
     """Its transport connects to the addresses of peers, so its own address is checked (`ReachPeer`)."""
     echoes: bool | msgspec.UnsetType = msgspec.UNSET
@@ -448,6 +446,14 @@ class AskCallbacks(Control, frozen=True, kw_only=True, tag="ask-callbacks"):
     peer_sessions: tuple[int, ...]
 
 
+class UsedKinds(Control, frozen=True, kw_only=True, tag="used-kinds"):
+    """The answer to `AskUsedKinds`."""
+
+    session: int
+    request: int
+    kinds: tuple[str, ...]
+
+
 class PeerReached(Control, frozen=True, kw_only=True, tag="peer-reached"):
     """The answer to `ReachPeer`."""
 
@@ -557,6 +563,12 @@ class ReachPeer(Control, frozen=True, kw_only=True, tag="reach-peer"):
 
     peer: str
     address: str
+
+
+class AskUsedKinds(Control, frozen=True, kw_only=True, tag="ask-used-kinds"):
+    """Asks a participant which kinds of its agents have got a message, because a newcomer may have renamed one."""
+
+    request: int
 
 
 class HandOver(Control, frozen=True, kw_only=True, tag="hand-over"):
@@ -948,6 +960,7 @@ ToCoordinator: TypeAlias = (
     | StreamBroken
     | RuleAnswered
     | PeerReached
+    | UsedKinds
 )
 ToParticipant: TypeAlias = (
     Registered
@@ -982,6 +995,7 @@ FromLeader: TypeAlias = (
     | CatalogsChanged
     | TasksChanged
     | ReachPeer
+    | AskUsedKinds
     | HandOver
 )
 """What the leader's machine sends. A participant's machine gets only `ToParticipant`."""

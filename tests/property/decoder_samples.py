@@ -9,7 +9,7 @@ import protocol
 from protocol.channels.frames import FrameCodec
 from protocol.channels.items import encode_marker_item, encode_message_item, split_items, split_messages
 from protocol.control import messages
-from protocol.control.catalogs import kind_structures
+from protocol.control.catalogs import kind_traits
 from protocol.control.operator_requests import AnswerQuestion
 from protocol.envelope import Envelope
 from protocol.epochs import contents, documents, json_form, key_runs, layers, outlines, signatures, stored
@@ -96,7 +96,7 @@ DECODERS = {
     "contents.decode_replies": lambda data: contents.decode_replies(data, "x"),
     "contents.decode_channel": lambda data: contents.messages_of(contents.decode_channel(data, 1, "x"), "x"),
     "key_runs.decode_block": lambda data: key_runs.decode_block(data, "x"),
-    "catalogs.decode_entries": lambda data: kind_structures(base64.b64encode(zlib.compress(data)).decode()),
+    "catalogs.decode_entries": lambda data: kind_traits(base64.b64encode(zlib.compress(data)).decode()),
     "keys.decode_secret": decode_secret,
     "storage.ensure_format": format_document,
 }

@@ -836,6 +836,7 @@ class Wiring(ABC):
             events=self.events,
             resources=resources,
             boot_id=boot_id,
+            used_kinds=self.on_demand.used_kinds,
             task_message=self._task_message,
         )
 

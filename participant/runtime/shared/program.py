@@ -47,7 +47,7 @@ _NEEDS_PICKLE: Final = (
 RENAMED_KIND_REMEDY: Final = (
     "A kind is part of its agents' ids, so keep the old name: as kind= of the class or workflow, or as the first "
     "argument of an adapter's kind(). If the agents are meant to start empty, list their kind in "
-    "Participant(new_kinds=[...]). That is also needed in a cluster "
+    "Participant(new_kinds=[...]), or pass it to `cleancut dev --new-kind`. That is also needed in a cluster "
     "with renamed_from=, since old agents keep their ids"
 )
 

@@ -51,6 +51,13 @@ _FOLDER_POLL_SECONDS: Final = 0.1
     help="A file or folder to watch; can be repeated [the code and prompts in the current folder].",
 )
 @click.option("--http", default="", metavar="HOST:PORT", help="Also serve the HTTP API at this loopback address.")
+@click.option(
+    "--new-kind",
+    "new_kinds",
+    multiple=True,
+    metavar="KIND",
+    help="A kind that replaces another, and whose agents are meant to start empty; can be repeated.",
+)
 @click.option("--strict", hidden=True)
 @click.option("--port", type=click.IntRange(0, 65_535), help=f"Port of the web UI [{PORT}, or a free one].")
 @click.option("--open/--no-open", "opens", default=True, help="Open a browser, or only print the link [open].")
@@ -62,6 +69,7 @@ def dev(
     folder: Path | None,
     watch: tuple[Path, ...],
     http: str,
+    new_kinds: tuple[str, ...],
     strict: str | None,
     port: int | None,
     opens: bool,
@@ -79,7 +87,8 @@ def dev(
     if has_coordinators or given.database or given.coordinators:
         raise Failure(Exit.USAGE, "`cleancut dev` cannot join a cluster", "specify a new folder with --dir")
     # -P keeps the user's modules from shadowing Cleancut's packages.
-    reloader = _Reloader([sys.executable, "-P", "-u", "-m", "cleancut.dev_worker", app, str(folder), http])
+    worker = [sys.executable, "-P", "-u", "-m", "cleancut.dev_worker"]
+    reloader = _Reloader([*worker, app, str(folder), http, ",".join(new_kinds)])
     ports = (PORT, 0) if port is None else (port,)
     watched = tuple(path.resolve() for path in watch)
     if not any(path.is_dir() and any(path.rglob("*.py")) for path in watched):

@@ -18,6 +18,7 @@ from protocol import checks
 from protocol.control.messages import (
     AskCallbacks,
     AskRule,
+    AskUsedKinds,
     CatalogsChanged,
     CheckObjects,
     Consult,
@@ -46,6 +47,7 @@ from protocol.control.messages import (
     StartEpoch,
     TaskAnswered,
     TasksChanged,
+    UsedKinds,
 )
 from protocol.errors import ConfigError, RecoveryError, Refused
 from protocol.ports import ConnectsOnFirstUse, DialsPeers, UsesBroker
@@ -108,6 +110,7 @@ class CoordinatorLink:
         events: EventStream,
         resources: Resources,
         boot_id: str,
+        used_kinds: Callable[[], tuple[str, ...]],
         task_message: Callable[[Registered | TasksChanged | TaskAnswered], None],
     ) -> None:
         self._core = core
@@ -143,6 +146,7 @@ class CoordinatorLink:
         self._store_mark = StoreMark(core, resources.store, boot_id) if resources.marks_store else None
         self._dry_run = resources.dry_run
         self._boot_id = boot_id
+        self._used_kinds = used_kinds
         self._shared_log = resources.shared_log
         self._task_message = task_message
         """Receives what concerns tasks."""
@@ -230,7 +234,6 @@ class CoordinatorLink:
             catalog=program.versions.catalog,
             renamed_from=_former_kinds(program) or msgspec.UNSET,
             new_kinds=_new_kinds(program, config) or msgspec.UNSET,
-            stateless=not _has_state(program) or msgspec.UNSET,
             rewrites=True,
             dials=isinstance(self._wire, DialsPeers) or msgspec.UNSET,
             echoes=self._broker is not None or msgspec.UNSET,
@@ -262,6 +265,8 @@ class CoordinatorLink:
                     self._wire.call_back(message.peer)
             case ReachPeer():
                 core.tasks.spawn(self._reach(message), name=f"reach {message.peer}")
+            case AskUsedKinds(request=request):
+                self._control.send(UsedKinds(session=core.machine.session, request=request, kinds=self._used_kinds()))
             case PrepareFull() | CheckObjects():
                 self._rewrite(message)
             case TaskAnswered():
@@ -381,10 +386,6 @@ class CoordinatorLink:
             self.other_durability()
         elif not self._departure.over:
             core.end(error)
-
-
-def _has_state(program: Program) -> bool:
-    return any(cls.__cleancut_fields__ or cls.__cleancut_captures__ for cls in program.classes)
 
 
 def _former_kinds(program: Program) -> dict[str, tuple[str, ...]]:

@@ -27,6 +27,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
+def _has_got_message(host: AgentHost) -> bool:
+    """Whether a named agent has got more than the message that starts it, which is its first turn."""
+    return host.turns + len(host.unhandled()) + len(host.dead_letters) > 1
+
+
 class OnDemand(Part):
     """The on-demand agents of one participant."""
 
@@ -91,6 +96,13 @@ class OnDemand(Part):
             return agent in self._sleepers.asleep
         is_starting = bool(host.mailbox) and host.mailbox[0][0].type == START_TYPE
         return not (is_starting or host.forgotten)
+
+    def used_kinds(self) -> tuple[str, ...]:
+        """Return the kinds of the agents here, except named ones that this process has only started."""
+        asleep = self._sleepers.asleep
+        awake = (host.id for host in self._core.roster.hosts if host.on_demand or _has_got_message(host))
+        agents = chain(awake, asleep.recent, (record.id for record in asleep.filed.samples()))
+        return tuple(sorted({agent.partition("/")[0] for agent in agents}))
 
     def _warn_of_renamed_kind(self, host: AgentHost) -> None:
         """Warn if the new agent's class was renamed, and the caller may mean an existing agent of the other kind."""

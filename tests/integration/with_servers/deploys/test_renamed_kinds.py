@@ -1,4 +1,4 @@
-"""A cluster refuses a strict worker that seems to rename a kind, and admits ordinary deploys."""
+"""A cluster refuses a worker that seems to rename a kind, and admits ordinary deploys."""
 
 import pytest
 from msgspec import Struct
@@ -27,19 +27,20 @@ class Echo(Agent, kind="echo"):
 
 
 @pytest.mark.parametrize("renamed", [Tally, DeclaredTally])
-async def test_a_rolling_rename_is_refused_only_under_strict(renamed, tmp_path):
+async def test_a_rolling_rename_is_refused_unless_it_is_declared(renamed, tmp_path):
     async with shop(tmp_path) as site:
-        old = await site.join("old", hosts=[Counter], strict=True)
-        for total in (1, 2):
-            assert REFUSAL in await site.refusal_of("new", hosts=[renamed], strict=True)
+        old = await site.join("old", hosts=[Counter])
+        await old.call("counter/ann", Add())
+        for total in (2, 3):
+            assert REFUSAL in await site.refusal_of("new", hosts=[renamed])
             assert await old.call("counter/ann", Add()) == total
-        await site.join("new", hosts=[renamed])
+        await site.join("new", hosts=[renamed], new_kinds=["tally"])
 
 
 @pytest.mark.parametrize("renamed", [Tally, DeclaredTally])
 async def test_a_refusal_after_a_crash_keeps_the_logged_turns(renamed, tmp_path):
     async with shop(tmp_path, durability="turn", recovery="auto") as site:
-        settings = {"strict": True, "durability": "turn"}
+        settings = {"durability": "turn"}
         old = await site.join("p1", Counter("ann"), **settings)
         await old.call("counter/ann", Add())
         await site.crash("p1")
@@ -57,19 +58,20 @@ async def test_a_declared_agent_does_not_start_before_the_refusal(tmp_path):
             started.append(self.id)
 
     async with shop(tmp_path) as site:
-        await site.join("old", Counter("ann"), strict=True)
-        assert REFUSAL in await site.refusal_of("new", Eager("ann"), strict=True)
+        old = await site.join("old", Counter("ann"))
+        await old.call("counter/ann", Add())
+        assert REFUSAL in await site.refusal_of("new", Eager("ann"))
         assert not started
 
 
 async def test_a_mixed_fleet_adds_a_kind_and_reverts_that(tmp_path):
     async with shop(tmp_path) as site:
-        await site.join("echo", hosts=[Echo], strict=True)
-        old = await site.join("v1", hosts=[Counter], strict=True)
+        await site.join("echo", hosts=[Echo])
+        old = await site.join("v1", hosts=[Counter])
         await old.call("counter/ann", Add())
-        new = await site.join("v2", hosts=[Counter, Tally], strict=True)
+        new = await site.join("v2", hosts=[Counter, Tally])
         await old.leave()
-        reverted = await site.join("v1-again", hosts=[Counter], strict=True)
+        reverted = await site.join("v1-again", hosts=[Counter])
         await new.leave()
         assert await reverted.call("counter/ann", Add()) == 2
 
@@ -83,9 +85,10 @@ async def test_a_restore_and_its_preview_agree_on_a_withdrawn_kind(tmp_path):
         await new.call("tally/ann", Add())
         await new.leave()
         for allowed in (False, True):
-            _, plan, _ = await site.made.call("POST", f"{route}/check", {"allow_unclaimed": allowed})
-            status, result, _ = await site.made.call("POST", f"{route}/restore", {"allow_unclaimed": allowed})
-            assert plan["ok"] is allowed, plan
+            body = {"allow_unclaimed": allowed, "allow_reordering": True}
+            _, plan, _ = await site.made.call("POST", f"{route}/check", body)
+            status, result, _ = await site.made.call("POST", f"{route}/restore", body)
+            assert plan["ok"] is allowed, plan["problems"]
             assert (status < 300) is allowed, result
             assert allowed or "tally/*" in plan["problems"][0]
 
@@ -107,8 +110,8 @@ async def test_stateless_workers_may_handle_the_same_message(tmp_path):
         pass
 
     async with shop(tmp_path) as site:
-        await site.join("echo", hosts=[Echo], strict=True)
-        parrot = await site.join("parrot", hosts=[Parrot], strict=True)
+        await site.join("echo", hosts=[Echo])
+        parrot = await site.join("parrot", hosts=[Parrot])
         assert await parrot.call("parrot/ann", Say("hello")) == "hello"
 
 
@@ -120,15 +123,14 @@ async def test_workflows_are_told_apart_by_their_arguments(tmp_path):
         pass
 
     async with shop(tmp_path) as site:
-        await site.join("refunds", hosts=[workflow(refund)], strict=True)
-        await site.join("reports", hosts=[workflow(report)], strict=True)
-        assert "repay seems to replace refund" in await site.refusal_of(
-            "new", hosts=[workflow(kind="repay")(refund)], strict=True
-        )
+        refunds = await site.join("refunds", hosts=[flow := workflow(refund)])
+        await (await refunds.client.start(flow, "first", "order 1")).result()
+        await site.join("reports", hosts=[workflow(report)])
+        assert "repay seems to replace refund" in await site.refusal_of("new", hosts=[workflow(kind="repay")(refund)])
 
 
 async def test_a_test_cluster_needs_no_declaration():
-    async with Cluster(Counter("ann"), DeclaredTally("bob"), strict=True) as cluster:
+    async with Cluster(Counter("ann"), DeclaredTally("bob")) as cluster:
         assert await cluster.call("tally/bob", Add()) == 1
 
 
