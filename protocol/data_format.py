@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-DATA_FORMAT: Final = 7
+DATA_FORMAT: Final = 8
 UNIFIED_FORMAT_MIN: Final = 4
 """The first number that covers all data. Earlier versions wrote 1, or 2 in an encrypted store."""
 

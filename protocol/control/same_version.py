@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-PROTOCOL_VERSION: Final = 4
+PROTOCOL_VERSION: Final = 5
 REMEDY: Final = "stop all processes of the cluster, install the same version of Cleancut for each, and start them again"
 PROTOCOL_HEADER: Final = "Cleancut-Protocol"
 """In each response of a coordinator, from protocol version 4 on."""
