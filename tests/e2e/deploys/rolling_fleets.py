@@ -38,8 +38,17 @@ class Fleet:
         self.running[name] = self.site.start(code, log, *arguments)
         self.site.wait_for_log(log, ready)
 
-    def _start_worker(self, name, code, **settings):
-        self._spawn(name, code, rolling_shop.__file__, "work", json.dumps(self.settings | settings), ready="has joined")
+    def _start_worker(self, name, code, ready, **settings):
+        self._spawn(name, code, rolling_shop.__file__, "work", json.dumps(self.settings | settings), ready=ready)
+
+    def stop_all(self, killed=()):
+        """Stop the workers, and then the coordinators."""
+        for name in reversed(self.names):
+            if name in killed:
+                self.running[name].kill()
+                self.running[name].wait()
+            else:
+                shut_down(self.running[name])
 
     def crash(self, name, code):
         """Kill a process, and start its successor with this code."""
@@ -65,8 +74,8 @@ class DatabaseFleet(Fleet):
         self.settings = {"database": url}
         self.option = f"--database={url}"
 
-    def start(self, name, code):
-        self._start_worker(name, code)
+    def start(self, name, code, ready="has joined"):
+        self._start_worker(name, code, ready)
 
     def replace(self, name, code):
         predecessor = self.running[name]
@@ -99,11 +108,11 @@ class RaftFleet(Fleet):
         for name in WORKERS:
             self.start(name, code)
 
-    def start(self, name, code):
+    def start(self, name, code, ready=""):
         if name in COORDINATORS:
-            self._start_coordinator(name, code, ready="ready")
+            self._start_coordinator(name, code, ready or "ready")
         else:
-            self._start_worker(name, code, id=name, transport=self._broker.url)
+            self._start_worker(name, code, ready or "has joined", id=name, transport=self._broker.url)
 
     def _start_coordinator(self, name, code, ready):
         self._spawn(name, code, "-m", "coordinator.cli", "coordinator", f"--config=shop/{name}.toml", ready=ready)

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import shutil
 import signal
 from contextlib import ExitStack
 from http.client import HTTPConnection
@@ -11,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from cleancut import BlockingClient, Say
+from protocol.control.same_version import PROTOCOL_VERSION, REMEDY
 from simulations.processes.demo.ports import free_ports
-from tests.e2e.deploys.two_releases import COMPATIBLE, TwoReleases
+from tests.e2e.deploys.two_releases import LAST_RELEASE, TOO_NEW, TwoReleases
 from tests.integration.broker import Broker
 from tests.support.clusters.cli_cluster import ROOT
 from tests.support.servers.databases import postgresql_server
@@ -20,13 +22,28 @@ from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)
 
-RELEASES = {"0.4.0": "f819521", "0.5.0": "104bf25"}
+RELEASES = {"0.8.0": LAST_RELEASE, "0.5.0": "104bf25"}
+"""Coordinators name their protocol in each response only since 0.6.0."""
 WORKER = Path(__file__).parents[1] / "programs/release_worker.py"
 ASK = """
 import sys
 from cleancut import BlockingClient, Say
 with BlockingClient(**dict([sys.argv[1].split("=", 1)])) as client:
     print(client.call("order/1", Say("count"), timeout=60))
+"""
+PAY_ALONE = """
+import asyncio
+from cleancut import Agent, Participant, Say, handler, value
+class Order(Agent, kind="order"):
+    paid = value(int, default=0)
+    @handler
+    def on_say(self, ctx, say: Say) -> int:
+        self.paid += 1
+        return self.paid
+async def main():
+    async with Participant(hosts=[Order], folder="data") as participant:
+        print(await participant.call("order/1", Say("pay")))
+asyncio.run(main())
 """
 
 
@@ -83,10 +100,26 @@ def start_newcomer(site, *settings):
     return port
 
 
-def test_the_releases_here_are_the_newest_ones():
+def test_the_last_release_is_the_newest_in_the_changelog():
     released = re.findall(r"^\| \[([\d.]+)\]\S+ \| commit (\w+) \|$", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)
-    assert dict(released[:2]) == COMPATIBLE
-    assert dict(released[2:4]) == RELEASES
+    assert released[0][1] == LAST_RELEASE
+
+
+@pytest.mark.parametrize("site", ["0.8.0"], indirect=True)
+@pytest.mark.parametrize("mark", ["store", "local"])
+def test_the_last_release_refuses_a_folder_that_this_version_has_opened(site, mark):
+    """The store and the participant's own folder each suffice, so the other one is put back as the release left it."""
+    data = site.folder / "data"
+    assert site.run(site.old, "-c", PAY_ALONE) == "1\n"
+    shutil.copytree(data, site.folder / "before")
+    assert site.run(site.new, "-c", PAY_ALONE) == "2\n"
+    other = {"store": "local/main/owner.json", "local": "store/*/format.json"}[mark]
+    shutil.copy(next((site.folder / "before").glob(other)), next(data.glob(other)))
+
+    refused = site.try_run(site.old, "-c", PAY_ALONE)
+    assert refused.returncode == 1
+    assert TOO_NEW in refused.stderr
+    assert site.run(site.new, "-c", PAY_ALONE) == "3\n"
 
 
 @pytest.mark.thorough
@@ -135,7 +168,7 @@ def test_a_worker_waits_for_coordinators_of_its_release_and_they_spare_a_member_
         coordinator.kill()
         coordinator.wait()
         site.coordinator(site.new, "new-coordinator")
-        site.wait_for_log("old", "speaks protocol version")
+        site.wait_for_log("old", f"speaks {PROTOCOL_VERSION}: {REMEDY}")
         if service == "database":
             site.finish_payment(client)
         assert old.poll() is None

@@ -5,12 +5,14 @@ import sys
 
 import pytest
 
+from protocol.data_format import DATA_FORMAT
 from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 from tests.support.prerequisites import program
 from tests.support.waiting import block_until
 
-COMPATIBLE = {"0.7.0": "61cb000", "0.6.0": "de40adf"}
-"""The releases that have the same data format and protocol as this version, newest first."""
+LAST_RELEASE = "d5c1e2f"
+"""The commit of 0.8.0. It has another data format and protocol than this version."""
+TOO_NEW = f"has format {DATA_FORMAT}, and this version of Cleancut reads up to"
 
 
 def extract(commit, folder):

@@ -25,8 +25,10 @@ from cleancut import (
     value,
     workflow,
 )
-from protocol.version import __version__
+from protocol.data_format import DATA_FORMAT
 
+RELEASE = f"format {DATA_FORMAT}"
+"""The version number would not tell the last release from the work after it."""
 ACCOUNTS = 8
 CALL_TIMEOUT_SECONDS = 120
 
@@ -64,9 +66,9 @@ def read_lines(file):
 
 
 async def charge(order: str, token: str) -> str:
-    append("bank", order=order, token=token, version=__version__)
+    append("bank", order=order, token=token, version=RELEASE)
     await asyncio.sleep(0.2)  # The bank answers slowly, so that a stop or a kill finds steps in progress.
-    return __version__
+    return RELEASE
 
 
 def find_charge(token: str):
@@ -82,7 +84,7 @@ class Account(Agent, kind="account"):
         await ctx.step(charge, pay.order, resolve=find_charge)
         self.orders[pay.order] = self.orders.get(pay.order, 0) + 1
         ctx.send(pay.to, Credit())
-        return __version__
+        return RELEASE
 
     @handler
     def on_credit(self, ctx: Context, _: Credit) -> None:
@@ -114,7 +116,7 @@ async def claim(ctx: WorkflowContext) -> list[str]:
 async def work(settings):
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s %(message)s")
     hosts = [Account, claim, inspection]
-    async with Participant(hosts=hosts, durability="turn", strict=True, idle_after=2, **settings) as worker:
+    async with Participant(hosts=hosts, durability="turn", idle_after=2, **settings) as worker:
         await worker.wait_member()
         print("has joined", flush=True)
         await worker.run()
@@ -131,7 +133,7 @@ async def call(settings):
             started = time.time()
             host = await client.call(f"account/{number}", pay, token=pay.order, timeout=CALL_TIMEOUT_SECONDS)
             times = {"started": started, "ended": time.time()}
-            append("calls", account=number, payee=payee, order=pay.order, client=__version__, host=host, **times)
+            append("calls", account=number, payee=payee, order=pay.order, client=RELEASE, host=host, **times)
 
     async with Client(**settings) as client:
         await asyncio.gather(*map(keep_paying, range(ACCOUNTS)))
