@@ -75,7 +75,8 @@ STEPS_MAX: Final = 300_000
 PATIENCE: Final = 60.0
 _FAILING_HANDLER_REMEDY: Final = (
     "Correct the handler, or add a message to start= that it can handle. "
-    "If it is meant to fail, say what must come of that, as in eventually=lambda cut: len(cut.put_aside) > 0"
+    "If it is meant to fail, say in eventually= what must happen all the same: that other work is done, "
+    "or that cut.put_aside has its dead letter, its stopped agent or its step in doubt"
 )
 _Function = TypeVar("_Function")
 

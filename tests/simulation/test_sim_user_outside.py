@@ -7,7 +7,18 @@ from dataclasses import dataclass
 
 import pytest
 
-from participant import Agent, Context, DeadLetter, DidNotHappen, Happened, QuestionExpired, Rejected, handler, keyed
+from participant import (
+    Agent,
+    Context,
+    DeadLetter,
+    DidNotHappen,
+    Happened,
+    QuestionExpired,
+    Rejected,
+    Stop,
+    handler,
+    keyed,
+)
 from protocol.errors import ConfigError
 from simulations import simulate
 
@@ -224,6 +235,38 @@ def test_a_handler_that_is_meant_to_fail_passes_if_the_test_says_what_comes_of_i
         found = plan(fails_in_graz, eventually=lambda cut: len(cut.put_aside) > 0)
     assert said[0].filename == __file__
     assert list(found.only_failed) == ["Planner.on_trip"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "step_error", "reasons"),
+    [
+        pytest.param(DeadLetter(), None, ["It had finished"], id="dead letter"),
+        pytest.param(Stop(), None, ["the line is closed"], id="stopped agent"),
+        pytest.param(Agent.failure, None, [], id="half-done turn that is retried"),
+        pytest.param(Agent.failure, TimeoutError, ["may or may not have happened"], id="step in doubt"),
+    ],
+)
+def test_each_end_of_a_failing_handler_can_be_expected(monkeypatch, policy, step_error, reasons):
+    monkeypatch.setattr(Planner, "failure", policy)
+    booked = []
+
+    async def book(city):
+        booked.append(city)
+        if step_error:
+            raise step_error
+
+    async def work(ctx, city):
+        await ctx.step(book, city)
+        raise ValueError("the line is closed")
+
+    def has_ended_as_expected(cut):
+        assert booked == ["Graz"]
+        assert all(wanted in reason for wanted, reason in zip(reasons, cut.put_aside, strict=True))
+
+    with pytest.raises(ConfigError, match="eventually="):
+        plan(work, reset=booked.clear)
+    with pytest.warns(RuntimeWarning, match="never succeeded"):
+        plan(work, reset=booked.clear, eventually=has_ended_as_expected)
 
 
 def test_a_handler_that_never_succeeds_is_named_if_the_expected_outcome_does_not_come():
