@@ -24,10 +24,6 @@ if TYPE_CHECKING:
         TlsConfig as TlsConfig,
         load_config as load_config,
     )
-    from coordinator.leader.assembler import Assembled as Assembled, Refusal as Refusal, assemble as assemble
-    from coordinator.leader.events import AssemblyRequest as AssemblyRequest
-    from coordinator.leader.leader import Leader as Leader
-    from coordinator.ledger.public import Ledger as Ledger
     from coordinator.policy import PolicySettings as PolicySettings
 else:
     __getattr__, __dir__, __all__ = lazy_exports(
@@ -35,10 +31,6 @@ else:
         {
             "coordinator.certificates": ("make_certificates",),
             "coordinator.config": ("Address", "CoordinatorConfig", "PeerConfig", "TlsConfig", "load_config"),
-            "coordinator.leader.assembler": ("Assembled", "Refusal", "assemble"),
-            "coordinator.leader.events": ("AssemblyRequest",),
-            "coordinator.leader.leader": ("Leader",),
-            "coordinator.ledger.public": ("Ledger",),
             "coordinator.policy": ("PolicySettings",),
         },
     )

@@ -15,7 +15,4 @@ class TaskSelection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The filters leave out tasks that are listed as done. Such a task may still have timers."""
     dry_run: bool = False
     confirm: bool = False
-    """Also retry workflows that have acted on their errors.
-
-    This is not the action ``retry-confirmed``, because a leader of version 0.6.0 would cancel the tasks for that.
-    """
+    """Also retry workflows that have acted on their errors."""

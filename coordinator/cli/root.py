@@ -99,9 +99,6 @@ COMMANDS: Final[dict[str, tuple[str, str]]] = {
 }
 """Command name -> its ``module:attribute`` and its summary in ``--help``."""
 
-ALIASES: Final = {"effects": "steps"}
-"""Alias -> command. An alias runs its command, but is not shown in the help or the reference."""
-
 GROUPS: Final = {
     "Get started": ("quickstart", "new", "dev", "demo"),
     "See what agents do": ("ui", "status", "doctor", "task", "agent", "files", "timers", "sources", "events"),
@@ -123,12 +120,12 @@ class LazyGroup(click.Group):
     """A group that knows its commands' names and lines, and imports one when it is named."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return all accepted names, including aliases, sorted."""
-        return sorted({*COMMANDS, *ALIASES, *plugin_commands()})
+        """Return the names of all commands, sorted."""
+        return sorted({*COMMANDS, *plugin_commands()})
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import a command."""
-        known = COMMANDS.get(ALIASES.get(cmd_name, cmd_name))
+        known = COMMANDS.get(cmd_name)
         if known is not None:
             module, _, attribute = known[0].partition(":")
             command = getattr(importlib.import_module(module), attribute)
@@ -152,7 +149,7 @@ class LazyGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """As click does, but suggest the nearest name for a misspelt one."""
         name = args[0]
-        if name.startswith("-") or name in COMMANDS or name in ALIASES or name in plugin_commands():
+        if name.startswith("-") or name in COMMANDS or name in plugin_commands():
             return super().resolve_command(ctx, args)
         import difflib
 

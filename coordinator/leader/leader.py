@@ -753,7 +753,7 @@ class Leader:
 
     def _damage_found(self, event: DamageFound) -> None:
         if self._active:
-            self._context.answer(event.request, ok=True, **self.rewrites.damage_found(event.packs))
+            self._context.answer(event.request, ok=True, checking=self.rewrites.damage_found(event.packs))
         else:
             self._context.refuse(event.request, "not-leader", "this coordinator does not lead")
 
@@ -783,7 +783,7 @@ class Leader:
                 code, text = "epoch-open", "a full epoch is being started"
             if not code:
                 self._start(trigger.reason or "manual", replace(trigger, patience_ns=max(0, until - now)))
-            elif now >= until or code in {"no-members", "too-old"}:
+            elif now >= until or code == "no-members":
                 self._context.refuse(trigger.request, code, text)
             else:
                 self._triggers.append((trigger, until))

@@ -53,8 +53,6 @@ class Lease(msgspec.Struct, kw_only=True):
     """Extra lease time, until its next message arrives."""
     has_registered: bool = False
     """It has registered with this leader."""
-    rewrites: bool = False
-    """See `Register.rewrites`."""
     load: LoadReport | None = None
     backlogs: tuple[LimitBacklog, ...] = ()
     """From its last heartbeat."""

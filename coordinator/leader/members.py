@@ -414,7 +414,7 @@ class Members:
             command = msgspec.structs.replace(command, unfit=unfit)
         if context.in_database and agents:
             command = msgspec.structs.replace(command, shares=True)
-        former = context.ledger.state.participants.get(message.former_id or "")
+        former = context.ledger.state.participants.get(message.former_id)
         if former is not None and former.cordoned:
             command = msgspec.structs.replace(command, cordoned=True)
         if context.ledger.state.leap is not None:
@@ -513,8 +513,6 @@ class Members:
         self.broadcast_catalogs()
         self.broadcast_tasks()
         replaced = context.leases.attach(participant, session, connection, now)
-        if (attached := context.leases.lease(session)) is not None:
-            attached.rewrites = bool(message.rewrites)
         if replaced is not None:
             context.close(replaced, "superseded by a new connection of this session")
         state = context.ledger.state

@@ -7,8 +7,7 @@ checks ports and evicts workers instead.
 Rules:
     * A participant gets no session if the leader's store lacks the mark that it has written to its own.
     * It gets none if all peers that run agents have another kind of transport.
-    * Behind a broker, it gets a session once a peer has had an echo from it. Earlier releases know no echoes and no
-      marks, so they neither check nor are checked.
+    * Behind a broker, it gets a session once a peer has had an echo from it.
     * With a port, it gets a session once a peer that would dial it has reached its address. Of two peers, the one
       whose id sorts first dials. If nobody would dial it, there is nothing to check.
     * A lost member that returns is refused only on evidence, since a refusal ends in a takeover. Its port is not

@@ -97,7 +97,7 @@ def replacements(state: LedgerState, worker: Register) -> Iterator[Replacement]:
         return  # A fork learns its kinds from its first rollback, which waits until each of them has a host.
     served = _kinds(worker.hosts, worker.agents)
     offered = served.union(worker.kinds)
-    added = sorted(_unknown(state, offered.difference(worker.new_kinds or ())))
+    added = sorted(_unknown(state, offered.difference(worker.new_kinds)))
     if not added:
         return
 
@@ -110,7 +110,7 @@ def replacements(state: LedgerState, worker: Register) -> Iterator[Replacement]:
         for new in added:
             if old in offered:
                 # Ids of both kinds are valid, and a host cannot see whether another one has the agent under its old id.
-                is_replaced = new in served and old in (worker.renamed_from or {}).get(new, ())
+                is_replaced = new in served and old in worker.renamed_from.get(new, ())
             else:
                 traits = old_traits.get(old, NO_TRAITS), new_traits.get(new, NO_TRAITS)
                 is_replaced = old in own or _resemble(*traits, is_hosted=old in hosted)
@@ -156,7 +156,8 @@ def _waiting_kinds(state: LedgerState) -> frozenset[str]:
     """Return the kinds that have agents without a host: suspended ones, and those of a member that has ended."""
     live = {record.session for record in state.participants.values() if record.live}
     ended = (member for member in state.topology.members if member.session not in live)
-    return _kinds(*(chain(holder.shards.kinds, holder.agents) for holder in (*state.suspended, *ended)))
+    suspended = _kinds(*(chain(part.shards.kinds, part.agents) for part in state.suspended))
+    return suspended | _kinds(*(chain(member.shards.kinds, member.agents) for member in ended))
 
 
 def _unknown(state: LedgerState, kinds: Iterable[str]) -> set[str]:

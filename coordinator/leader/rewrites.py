@@ -58,20 +58,11 @@ class Rewrites:
         self._announced.pop(session, None)
         self._report_damage(session)
 
-    def too_old(self) -> str:
-        """Return why a participant prevents full epochs, or ""."""
-        for lease in self._context.leases.all():
-            if lease.has_registered and not lease.rewrites:
-                return f"{lease.participant} runs a version of Cleancut without full epochs; upgrade it first"
-        return ""
-
     # --- full epochs --------------------------------------------------------------------------------------------------
 
     def prepare(self) -> tuple[str, str]:
         """Announce that the next epoch is full. Return the code and message of what it waits for, or empty strings."""
         context = self._context
-        if too_old := self.too_old():
-            return "too-old", too_old
         if open_epochs := context.ledger.epochs.open():
             return "epoch-open", f"epoch {open_epochs[0].epoch} is open"
         epoch = context.ledger.state.epoch + 1
@@ -107,7 +98,7 @@ class Rewrites:
     def due_at(self, now: Instant) -> Instant | None:
         """When the policy wants the next full epoch; None: never."""
         every = self._context.ledger.policy.full_every_ns
-        if not every or self.too_old():
+        if not every:
             return None
         age = self._age(now)
         due = now if age is None else now - age + every
@@ -118,10 +109,9 @@ class Rewrites:
 
     def alerts(self) -> list[Alert]:
         """Return an alert if the policy asks for full epochs, and they cannot be taken."""
-        if not self._context.ledger.policy.full_every_ns:
+        if not self._context.ledger.policy.full_every_ns or not self._failure:
             return []
-        cause = self.too_old() or self._failure
-        return [Alert(kind=FULL_EPOCH_OVERDUE, detail=cause)] if cause else []
+        return [Alert(kind=FULL_EPOCH_OVERDUE, detail=self._failure)]
 
     def _age(self, now: Instant) -> int | None:
         """Return the time since the last full epoch started, or None if that is not known."""
@@ -135,16 +125,13 @@ class Rewrites:
 
     # --- damage -------------------------------------------------------------------------------------------------------
 
-    def damage_found(self, packs: tuple[str, ...]) -> dict[str, list[str]]:
-        """Have all participants check their objects. Return who will, and whose version cannot."""
+    def damage_found(self, packs: tuple[str, ...]) -> list[str]:
+        """Have all participants check their objects, and return their ids."""
         leases = list(self._context.leases.all())
         self._unreported = {lease.session: packs for lease in leases}
-        result: dict[str, list[str]] = {"checking": [], "too_old": []}
         for lease in leases:
             self._report_damage(lease.session)
-            is_too_old = lease.has_registered and not lease.rewrites
-            result["too_old" if is_too_old else "checking"].append(lease.participant)
-        return result
+        return [lease.participant for lease in leases]
 
     def collector_failed(self, damaged: tuple[int, ...]) -> None:
         """Report damaged epochs that the collector has found, once each."""
@@ -157,5 +144,5 @@ class Rewrites:
         if lease is None or lease.connection is None:
             return
         packs = self._unreported.pop(session, None)
-        if packs is not None and lease.rewrites:
+        if packs is not None:
             self._context.send(session, CheckObjects(term=self._context.term, session=session, packs=packs))

@@ -54,10 +54,6 @@ class Participants:
         """Return the records that no operator has hidden, sorted by id."""
         return tuple(record for record in self.all() if not record.forgotten)
 
-    def __call__(self) -> tuple[ParticipantRecord, ...]:
-        """Alias of `all`, for compatibility: `coordinator.Ledger.participants` was released as a method."""
-        return self.all()
-
     def by_session(self, session: int) -> ParticipantRecord | None:
         """The participant whose newest session this is."""
         participant = self._by_session.get(session)

@@ -239,7 +239,7 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
 
 
 FULL_PREFIX: Final = "full epoch: "
-"""Starts the reason of a full epoch. Coordinators of version 0.6.0 would refuse a command with a field for that."""
+"""Starts the reason of a full epoch. Stored ledgers mark one only by this."""
 
 
 class MemberRecord(msgspec.Struct, kw_only=True):

@@ -10,7 +10,7 @@ import click
 
 from coordinator.cli.arguments.options import cluster_options
 from coordinator.cli.exits import Exit
-from coordinator.cli.root import ALIASES, root
+from coordinator.cli.root import root
 from docs.generate.text import GENERATED_NOTICE, table
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ def _all(group: click.Group, context: click.Context) -> Iterator[tuple[str, clic
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None
-        if command.hidden or (group is root and name in ALIASES):
+        if command.hidden:
             continue
         inner = click.Context(command, parent=context, info_name=name)
         yield inner.command_path, command, inner

@@ -26,7 +26,7 @@ from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOM
 from participant.runtime.base.threads import in_thread
 from protocol.epochs.contents import decode_value
 from protocol.errors import ConfigError, Refused, describe
-from protocol.offline.agent_search import ROWS_MAX, MatchingAgent, parse_paths, read_query, require_operators_known
+from protocol.offline.agent_search import ROWS_MAX, MatchingAgent, parse_paths, read_query
 from protocol.offline.field_filter import PartialRecord
 from protocol.offline.field_values import UnreadableField, item_of, without_marks
 from protocol.offline.reader import shown
@@ -84,7 +84,6 @@ class SearchPages:
     async def next_page(self) -> ResultPage:
         """Fetch and decode the next page."""
         page = await self._request()
-        require_operators_known(self._query.where, page.samples)
         if self._reader is None:
             agents = [_found(row.agent, row.fields, page.epoch) for row in page.agents]
             unreadable = {row.agent: row.why for row in page.unreadable}

@@ -38,7 +38,6 @@ from participant.state.encoding.untyped_enums import enum_values
 from participant.workflows.definition import Arguments, Workflow, definition_of
 from protocol.agent_selection import AgentPattern
 from protocol.control.blocked_turns import (
-    OLDER_WORKER,
     TURNS_PER_DECISION_MAX,
     BlockedTurn,
     Cause,
@@ -476,9 +475,8 @@ class Client(UndoMethods):
         except TimeoutError:
             problem = f"{action}_tasks has not finished within {timeout} s, and may have reached some tasks"
             raise TimeoutError(f"{problem}. It is safe to repeat; `cleancut doctor` checks the cluster") from None
-        explained = set(result.skipped.values())
-        if missed := [reason for reason in result.unanswered if reason not in explained]:
-            log.warning("%s_tasks may be incomplete, so repeat it: %s", action, "; ".join(missed))
+        if result.unanswered:
+            log.warning("%s_tasks may be incomplete, so repeat it: %s", action, "; ".join(result.unanswered))
         if result.skipped:
             log.warning("retry_tasks needs confirm=True for %d of the tasks: see `skipped`", len(result.skipped))
         return result
@@ -510,7 +508,7 @@ class Client(UndoMethods):
         while True:
             page = await self._backend.list_turns(query, deadline.left())
             if page["unanswered"] and not partial:
-                if deadline.expired() or any(silent["why"] == OLDER_WORKER for silent in page["unanswered"]):
+                if deadline.expired():
                     raise _incomplete("blocked turns", page["unanswered"])
                 await self._backend.pause()
                 continue

@@ -26,7 +26,6 @@ from protocol.control.catalogs import declared_states
 from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import (
     AnswerQuestion,
-    ListLetters,
     ListQuestions,
     Page,
     ReadRecords,
@@ -36,7 +35,6 @@ from protocol.control.operator_requests import (
 from protocol.control.tasks import controlled_states
 from protocol.errors import Overloaded, Refused
 from protocol.limits import CONSULT_ROWS_MAX
-from protocol.version import OLDER_COORDINATOR
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -202,7 +200,7 @@ class InProcessBackend(ABC):
         return sorted(agents)
 
     async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
-        responses = [await _consult(member, ListLetters(instead=query), seconds) for member in self._members()]
+        responses = [await _consult(member, query, seconds) for member in self._members()]
         page = merged([Page(response["turns"], response["more"]) for response in responses], query.limit)
         cursor = page.rows[-1]["cursor"] if page.more and page.rows else None
         return {"turns": page.rows, "before": cursor, "unanswered": self._unanswered(query.agent)}
@@ -210,7 +208,7 @@ class InProcessBackend(ABC):
     async def decide_turns(self, decision: DecideTurns, seconds: float | None) -> dict[str, Any]:
         from protocol.control.blocked_turns import merged_decision
 
-        responses = [await _consult(member, ListLetters(instead=decision), seconds) for member in self._members()]
+        responses = [await _consult(member, decision, seconds) for member in self._members()]
         silent = [f"{down['participant']}: {down['why']}" for down in self._unanswered("")]
         return merged_decision(decision, responses, silent)
 
@@ -247,11 +245,7 @@ class InProcessBackend(ABC):
         members = self._members()
         if not members:
             raise Refused("not-running", "all participants have crashed; call restore() or resume() first")
-        result = await members[0]._act_on_tasks(action, selection)
-        # A leader of version 0.6.0 ignores the field, skips those tasks, and asks for the confirmation again.
-        if selection.confirm and any("--confirm" in reason for reason in result.unanswered):
-            result.unanswered.insert(0, f"confirm=True had no effect: {OLDER_COORDINATOR}")
-        return result
+        return await members[0]._act_on_tasks(action, selection)
 
     async def pause(self) -> None:
         await asyncio.sleep(_PAUSE_SECONDS)

@@ -12,8 +12,6 @@ from __future__ import annotations
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from protocol.errors import SnapshotError
-
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -22,7 +20,7 @@ FetchPage: TypeAlias = "Callable[[dict[str, str]], Awaitable[dict[str, Any]]]"
 
 async def task_rows(fetch: FetchPage, query: dict[str, str]) -> AsyncIterator[dict[str, Any]]:
     """Yield the rows of all pages of ``GET /v1/tasks``, most recently changed first."""
-    page = await _first_page(fetch, query)
+    page = await fetch(query | {"all_running": "1"})
     seen: set[str] = set()
     held: list[dict[str, Any]] = []
     while True:
@@ -39,13 +37,3 @@ async def task_rows(fetch: FetchPage, query: dict[str, str]) -> AsyncIterator[di
             return
         query = {"until_ms": str(int(reached_ms)), **query, "before": cursor}
         page = await fetch(query)
-
-
-async def _first_page(fetch: FetchPage, query: dict[str, str]) -> dict[str, Any]:
-    try:
-        return await fetch(query | {"all_running": "1"})
-    except SnapshotError as error:
-        if "all_running" not in str(error):
-            raise
-    # A coordinator of an earlier release refuses the parameter by name.
-    return await fetch(query)

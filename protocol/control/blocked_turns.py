@@ -17,7 +17,6 @@ TURNS_PER_DECISION_MAX: Final = 200
 """A worker applies them without yielding to its other agents."""
 WHY_CHARS_MAX: Final = 500
 """It must fit into a history record's reason, beside the side effects."""
-OLDER_WORKER: Final = "it runs an older version of Cleancut, which cannot list, accept or end turns; upgrade it first"
 _ID: Final = re.compile("[0-9a-f]{32}")
 
 

@@ -16,11 +16,8 @@ from protocol.values.field_types import DeclaredState
 
 _Entry = TypeVar("_Entry")
 
-LEVEL_ENTRY: Final = "cleancut.strict"
-"""The name of an entry without a kind, whose version is the program's level of ``strict``. It is here because data
-format 7 has only a boolean in the registration, and is left out if that boolean suffices."""
 FIELDS_ENTRY: Final = "cleancut.fields"
-"""The name of another entry without a kind. The one value of its one node is msgpack: kind -> `DeclaredState`."""
+"""The name of an entry without a kind. The one value of its one node is msgpack: kind -> `DeclaredState`."""
 _OF_EVERY_WORKFLOW: Final = "workflow.AwaitEnd"
 _NO_HANDLERS: Final = frozenset({"cleancut.state", "SayWith"})
 """Entries that stand for no handler of their own: the summary of the state, and a subclass of ``Say``."""
@@ -70,12 +67,6 @@ def decode_entries(data: str, entries: type[list[_Entry]]) -> list[_Entry]:
         return msgspec.msgpack.decode(packed, type=entries)
     except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
         return []
-
-
-def recorded_level(data: str) -> int:
-    """Return the level in the `LEVEL_ENTRY` of `Catalog.data`, or 0 if it has none."""
-    entries = decode_entries(data, list[tuple[tuple[str, str, int], msgspec.Raw]])
-    return next((version for (_, name, version), _ in entries if name == LEVEL_ENTRY), 0)
 
 
 def declared_states(data: str) -> dict[str, DeclaredState]:

@@ -95,23 +95,21 @@ class Register(Control, frozen=True, kw_only=True, tag="register"):
     """Its log is in a database, so other hosts can recover from it."""
     stands_in: str = ""
     """For a recovery worker (`StandIn`): the host it runs in, whose token it may use. Otherwise empty."""
-    former_id: str | msgspec.UnsetType = msgspec.UNSET
+    former_id: str = ""
     """For a worker that was replaced and joins again: its last id."""
     rules: dict[str, bool] = {}
     """The rules of its program -> whether they hold outputs back."""
     catalog: str = ""
     """The messages that its code can read (`protocol.control.catalogs`)."""
-    renamed_from: dict[str, tuple[str, ...]] | msgspec.UnsetType = msgspec.UNSET
+    renamed_from: dict[str, tuple[str, ...]] = {}
     """The former names of each kind that has any."""
-    new_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    new_kinds: tuple[str, ...] = ()
     """Kinds whose agents are meant to start empty."""
-    rewrites: bool | msgspec.UnsetType = msgspec.UNSET
-    """It understands `PrepareFull` and `CheckObjects`, which version 0.6.0 does not."""
-    dials: bool | msgspec.UnsetType = msgspec.UNSET
+    dials: bool = False
     """Its transport connects to the addresses of peers, so its own address is checked (`ReachPeer`)."""
-    echoes: bool | msgspec.UnsetType = msgspec.UNSET
+    echoes: bool = False
     """It sends and answers echo requests through its broker, so it can check a peer and be checked (`ReachPeer`)."""
-    marks_store: bool | msgspec.UnsetType = msgspec.UNSET
+    marks_store: bool = False
     """It has written `protocol.storage.probe.mark_key` to its store, where the leader must find it."""
 
 
@@ -358,8 +356,6 @@ class Inspected(Control, frozen=True, kw_only=True, tag="inspected"):
     """The inputs accepted after the epoch, or the reason why the log was not read."""
     lacks_input: bool = False
     """The participant would refuse the restore, because its log no longer has all input after the epoch."""
-    log_of: str | msgspec.UnsetType = msgspec.UNSET
-    """Repeats `Inspect.log_of`, because an earlier release ignores that and reads its own log."""
 
 
 class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
@@ -812,7 +808,7 @@ class Inspect(Control, frozen=True, kw_only=True, tag="inspect"):
     """If set, report only the inputs after the epoch, and which of them these rules exclude."""
     input_only: bool = False
     """Only `Inspected.lacks_input` is wanted."""
-    log_of: str | msgspec.UnsetType = msgspec.UNSET
+    log_of: str = ""
     """With `left_out`: read the log that this other participant has in the same database."""
 
 

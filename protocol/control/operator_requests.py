@@ -171,8 +171,6 @@ class ListLetters(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     agent: str = ""
     before: str = ""
     limit: int = 100
-    instead: ListTurns | DecideTurns | None = None
-    """An older worker could not decode these as requests of their own. It ignores this, and returns no ``turns``."""
 
 
 class DecideLetters(msgspec.Struct, frozen=True, kw_only=True, tag="decide-letters"):
@@ -340,6 +338,8 @@ ConsultRequest: TypeAlias = (
     | SaveOutsideEdits
     | EraseAgent
     | ForgetMatching
+    | ListTurns
+    | DecideTurns
     | FailureRequest
 )
 

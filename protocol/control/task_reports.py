@@ -30,7 +30,7 @@ class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):
     failures: list[TaskFailure] = []
     waits: list[TaskWait] = []
     blocked: list[TaskWait] = []
-    """The waits of kind ``agent``. In `waits`, the web UI of an older coordinator would show them as sleeps."""
+    """The waits of kind ``agent``. They are shown before `waits`."""
     awaits_message: bool = False
     retrying: int = 0
     """How many of its queued messages have failed, and wait for their next attempt."""
@@ -67,8 +67,6 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     tasks: dict[str, LocalWork] = {}
     undoable_kinds: list[str] = []
     """The kinds that have ``undo=``."""
-    cancels_dead_letters: bool = False
-    """A task that has only dead letters can be cancelled, by the check ``cancelled-dead-letter``."""
     sending: bool = False
     """Messages of any task may be in flight from this participant."""
     settled: bool = False

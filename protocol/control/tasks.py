@@ -100,12 +100,11 @@ class BulkResult(JsonStruct, kw_only=True):
     dry_run: bool = False
     """This is a preview, and nothing has changed."""
     unanswered: list[str] = []
-    """Why tasks may have been missed. It includes the texts of `skipped`. For any other, repeat the request."""
+    """Why tasks may have been missed. Repeat the request."""
     skipped: dict[str, str] = {}
     """The tasks whose retry needs ``confirm``, by token. Each text says what the workflow has done after its error."""
     timers: list[DeletedTimer] = []
-    """In the preview of a cancellation: up to 100 of the timers that it would delete. After a cancellation: the timers
-    that are still set, as in ``left_timers``."""
+    """In the preview of a cancellation: up to 100 of the timers that it would delete."""
     timer_count: int | None = None
     """How many it would delete in all; null if this is no such preview, or no epoch could show them."""
     left_timers: list[LeftTimer] = []

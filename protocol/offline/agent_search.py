@@ -28,7 +28,7 @@ from protocol.ids import check_name
 from protocol.limits import MIB
 from protocol.offline.agent_scan import all_records_of_kind, messages_outside_mailboxes, read_chunks, sample_records
 from protocol.offline.erased_agents import ErasedAgents
-from protocol.offline.field_filter import OPERATORS, Condition, PartialRecord, parse_condition
+from protocol.offline.field_filter import Condition, PartialRecord, parse_condition
 from protocol.offline.field_paths import FieldPath, is_workflow, searchable, use_labels
 from protocol.offline.field_values import RenamedPart, UnreadableField, default_of, without_marks
 from protocol.offline.reader import shown
@@ -162,12 +162,6 @@ def join_counts(first: FoundPage, second: FoundPage, limit: int) -> FoundPage:
         samples={} if count else join_samples(first.samples or {}, second.samples or {}),
         hints=[] if count else second.hints,
     )
-
-
-def require_operators_known(where: Mapping[str, object], samples: object) -> None:
-    """Refuse a page of a release that has taken operators for a value. Such a release sends no `FoundPage.samples`."""
-    if samples is None and any(isinstance(wanted, dict) and wanted.keys() & OPERATORS for wanted in where.values()):
-        raise ConfigError("where", "the coordinators run an earlier release, which only knows =; upgrade them")
 
 
 def read_query(body: Mapping[str, object]) -> AgentQuery:

@@ -73,7 +73,7 @@ class Ancestry(msgspec.Struct, frozen=True, kw_only=True):
     last_restore: int = 0
     """The newest incarnation that an operator's restore has begun, as opposed to crash recovery; 0 if none is known."""
     recent_rollbacks: tuple[RecentRollback, ...] = ()
-    """The last rollback, and those of the hour before it. Coordinators of version 0.6.0 send none."""
+    """The last rollback, and those of the hour before it."""
 
     def undone(self, incarnation: int, epoch: int) -> bool:
         """Whether rollbacks have undone a membership as a whole; False also if that is not known.

@@ -30,9 +30,6 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
     """Kind -> whether it has a history. Kinds that redact theirs are missing, since only their code can do that."""
     allow_lost_input: bool = False
     """Recorded only in folder mode."""
-    strict: bool = False
-    strict_level: int = 0
-    """A separate field, because version 0.6.0 reads `strict` as a boolean. That version leaves it 0."""
 
 
 def read_last_program(folder: Path) -> LastProgram | None:

@@ -184,7 +184,7 @@ async def require_possible(agent: str, command: Undo | Redo, ask: Ask) -> Undo |
     view = read_answer(await ask(agent, Look(waiting=isinstance(command, Undo))), View)
     if not view.busy.startswith(UNDO_PREFIX):  # else the pending command may make this one possible
         start_of(agent, view, command)
-        if view.needs_input and isinstance(command, Undo) and not command.before:
+        if isinstance(command, Undo) and not command.before:
             return replace(command, before=newest_input(view))
     return command
 

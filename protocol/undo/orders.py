@@ -102,8 +102,6 @@ class View(msgspec.Struct):
     """`order` and `together` are the command id and the agents of the undo that a redo would reverse."""
     busy: str = ""
     """The type of a message that it has not handled."""
-    needs_input: bool | msgspec.UnsetType = msgspec.UNSET
-    """Whether an `Undo` must name its input, as under ``strict``."""
 
 
 class Whole(msgspec.Struct):

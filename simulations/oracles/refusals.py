@@ -308,8 +308,6 @@ LISTED: Final[dict[type, dict[str, Callable[[Case], bool]]]] = {
         "too-soon": lambda case: case.has_waited() and case.is_pause(),
         "no-members": lambda case: not case.state.topology.members,
         "not-ready": lambda case: case.needs_help() or (case.has_waited() and case.is_changing()),
-        # All simulated participants run this version.
-        "too-old": lambda _: False,
     },
     AbortRequested: {
         "unknown": lambda case: not case.epoch_state(),

@@ -28,7 +28,6 @@ from coordinator.cli.exits import Exit, Failure, from_http
 from protocol.limits import MANIFEST_BYTES_MAX
 from protocol.settings import read_address
 from protocol.system.folder import DESCRIPTION_NAME
-from protocol.version import OLDER_COORDINATOR, UNKNOWN_REQUEST_CODES
 
 if TYPE_CHECKING:
     import socket
@@ -430,8 +429,6 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
         hint = "a proxy limits the size of a request" if status == 413 else "is this address a coordinator's API?"
         return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
-    if code in UNKNOWN_REQUEST_CODES:
-        hint = OLDER_COORDINATOR
     if status == 401 and not hint:
         hint = "specify the cluster's secret with --secret-file, a token with --token, or a program's folder with --dir"
     return from_http(status, code, message, hint)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from coordinator.cli.display.output import items, listed, note
+from coordinator.cli.display.output import items, note
 from coordinator.cli.exits import Failure
 
 if TYPE_CHECKING:
@@ -31,5 +31,3 @@ def report_damage(session: Session, objects: Iterable[str] = (), *, offline: boo
         return
     if items(answer, "checking"):
         note("the participants are writing again what they have in memory; `cleancut doctor` fails until they have")
-    if too_old := items(answer, "too_old"):
-        note(f"keep {listed(too_old)} running until a new epoch verifies: that version finds damage only gradually")

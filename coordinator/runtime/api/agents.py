@@ -282,11 +282,7 @@ class AgentRequests:
             return await self._asking.passed_on(request)
         record = self._asking.host_of(query.agent)
         answer = await self._asking.ask(record, query)
-        # A host of version 0.6.0 takes the request for a read of the state.
-        document = {} if answer.code == "not-in-memory" else document_of(record, answer)
-        if "types" not in document:
-            raise ApiError(409, "not-ready", f"{record.id} cannot describe its messages", "upgrade Cleancut there")
-        return json_answer(document)
+        return json_answer(document_of(record, answer))
 
     async def forget(self, request: web.Request) -> web.Response:
         """Delete an on-demand agent, with its state, timers, mailbox and dead letters.

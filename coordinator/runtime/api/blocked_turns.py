@@ -6,12 +6,12 @@ import json
 import time
 from typing import TYPE_CHECKING, Literal
 
-from coordinator.runtime.api.operator_requests import QueryResult, listing, page_wanted, pages_of
+from coordinator.runtime.api.operator_requests import listing, page_wanted, pages_of
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.command_log import WHAT_KEY
 from coordinator.runtime.http.errors import ApiError, json_answer, read_large_object
-from protocol.control.blocked_turns import OLDER_WORKER, checked_decision, checked_listing, merged_decision
-from protocol.control.operator_requests import ListLetters, merged
+from protocol.control.blocked_turns import checked_decision, checked_listing, merged_decision
+from protocol.control.operator_requests import merged
 from protocol.errors import Refused
 from protocol.limits import MIB
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.control.operator_requests import DecideTurns, ListTurns
 
 
 class BlockedTurnRequests:
@@ -48,7 +47,7 @@ class BlockedTurnRequests:
             raise ApiError(400, "bad-value", str(error)) from None
         if not self._service.leads:
             return await self._asking.passed_on(request)
-        asked, silent = await self._ask(query, agent)
+        asked, silent = await self._asking.ask_all(query, agent)
         page = merged(pages_of(asked, "turns"), limit)
         return json_answer(listing("turns", page, page.rows, asked, silent))
 
@@ -86,7 +85,9 @@ class BlockedTurnRequests:
             raise ApiError(400, "bad-value", str(error)) from None
         if not self._service.leads:
             return await self._asking.passed_on(request, body)
-        asked, silent = await self._ask(decision, next(iter(decision.turns)) if len(decision.turns) == 1 else "")
+        asked, silent = await self._asking.ask_all(
+            decision, next(iter(decision.turns)) if len(decision.turns) == 1 else ""
+        )
         responses = [result.document for result in asked if result.document is not None]
         try:
             done = merged_decision(decision, responses, [f"{result.participant}: {result.why}" for result in silent])
@@ -95,13 +96,6 @@ class BlockedTurnRequests:
         kind = "turns-accepted" if action == "accept" else "turns-ended"
         self._service.events.record(kind, time.time_ns() // 1_000_000, count=len(done["decided"]))
         return json_answer(done, status=200 if done["durable"] else 202)
-
-    async def _ask(self, query: ListTurns | DecideTurns, agent: str) -> tuple[list[QueryResult], list[QueryResult]]:
-        """Return the responses, and the participants that gave none or did not understand the request."""
-        asked, silent = await self._asking.ask_all(ListLetters(limit=1, instead=query), agent)
-        current = [result for result in asked if "turns" in (result.document or {})]
-        older = [QueryResult(result.participant, None, OLDER_WORKER) for result in asked if result not in current]
-        return current, [*silent, *older]
 
 
 def add_blocked_turn_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:

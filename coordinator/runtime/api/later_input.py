@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from msgspec import UNSET, UnsetType
-
 from coordinator.ledger.records import LOST
 from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Inspect, Inspected
@@ -106,7 +104,7 @@ async def with_later_input(
     # Many deploys may have followed the epoch, and the reader's agents share its database connection.
     one_at_a_time = asyncio.Lock()
 
-    async def ask(session: int, log_of: str | UnsetType = UNSET) -> LaterInputs | str:
+    async def ask(session: int, log_of: str = "") -> LaterInputs | str:
         answer = await hub.asks.ask(
             hub,
             session,
@@ -115,7 +113,7 @@ async def with_later_input(
         )
         if not isinstance(answer, Inspected):
             return "it sent an unexpected response"
-        return answer.inputs if answer.log_of == log_of else _NOT_RUNNING
+        return answer.inputs
 
     async def read(record: ParticipantRecord) -> LaterInputs | str:
         try:

@@ -107,7 +107,6 @@ class Operations:
             no-members: No participant has joined.
             not-ready: A participant is lost or not connected, or a rollback has failed; or a join, leave or rollback
                 outlasts the wait.
-            too-old: With ``full``: a participant runs a version without full epochs.
         """
         body = await read_object(request, {"reason": str, "wait": bool, "full": bool})
         wait = body.get("wait", False)
@@ -126,7 +125,7 @@ class Operations:
                 warnings.append("suspended agents have no host to copy them, so they still refer to older objects")
             number = int(result["epoch"])
         else:
-            # In the query, because an older leader refuses a key of the body that it does not know.
+            # The leader must be as patient as with `wait`, but this coordinator does the waiting.
             path = "/v1/epochs?patient=1" if wait else ""
             answer = await self._service.forward.pass_on(request, body={**body, "wait": False}, path=path)
             if not wait or answer.status != 201:
@@ -365,7 +364,6 @@ class Operations:
 
         Refusals:
             rule-holds: A rule holds outputs back, which it cannot do with durability ``turn``.
-            too-old: With ``full_every_ms``: a participant or coordinator may run a version without full epochs.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
@@ -378,26 +376,11 @@ class Operations:
         if holding and body.get("durability") == "turn":
             text = f"rule {holding[0]} holds outputs back, and with durability turn they do not wait for epochs"
             raise ApiError(409, "rule-holds", text, f"remove it first: `cleancut rules forget {holding[0]}`")
-        if policy.full_every_ns and not self._service.ledger.policy.full_every_ns:
-            await self._require_full_epochs()
         if rules != before:
             require_accepted(await self._service.driver.change_retention(rules))
         if body or not keep:
             require_accepted(await self._service.driver.change_policy(policy))
         return json_answer(views.policy(self._service.ledger))
-
-    async def _require_full_epochs(self) -> None:
-        """Refuse a policy that a process of version 0.6.0 could not follow, or not even read."""
-        service = self._service
-        if too_old := service.driver.leader.rewrites.too_old():
-            raise ApiError(409, "too-old", too_old)
-        if unheard := service.driver.leader.unheard:
-            raise ApiError(409, "too-old", f"the version of {unheard} is not known yet", "try again in a moment")
-        scheme = "http" if service.config.http_tls is None else "https"
-        for url in (f"{scheme}://{row['address']}" for row in service.coordinators() if not row["leader"]):
-            if "full_every_ms" not in await service.forward.policy_of(url, service.keys.token("viewer")):
-                text = f"the coordinator at {url} does not answer, or runs a version without full epochs"
-                raise ApiError(409, "too-old", text, "start it, upgrade it or remove it first")
 
 
 def _require_replayable(plan: RestorePlan) -> None:

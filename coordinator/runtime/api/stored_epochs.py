@@ -108,7 +108,7 @@ class StoredEpochs:
             objects: The keys of damaged objects, if any are known.
 
         Returns:
-            ``checking``: the participants that check their objects now. ``too_old``: those whose version cannot.
+            ``checking``: the participants that check their objects now.
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request)
@@ -119,7 +119,7 @@ class StoredEpochs:
         packs = tuple(filter(DIGEST_PATTERN.fullmatch, digests))
         result = await self._service.driver.ask(lambda name: DamageFound(request=name, packs=packs), READ_SECONDS_MAX)
         require_accepted(result)
-        return json_answer({"checking": result["checking"], "too_old": result["too_old"]})
+        return json_answer({"checking": result["checking"]})
 
     def _job(self, record: EpochRecord) -> Job:
         from coordinator.runtime.api.decoding import Job

@@ -68,18 +68,6 @@ class LeaderClient:
         self.forwarded = 0
         """Requests passed on since the start."""
 
-    async def policy_of(self, url: str, token: str) -> dict[str, Any]:
-        """Return the policy with the settings that another coordinator knows, or {} if it does not answer."""
-        with suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError):
-            async with (
-                aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2 * self._connect_seconds)) as session,
-                session.get(
-                    f"{url}/v1/policy", middlewares=(signer(token),), ssl=self._tls or True, allow_redirects=False
-                ) as answer,
-            ):
-                return dict(await answer.json())
-        return {}
-
     async def pass_on(
         self,
         request: web.Request,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from coordinator.ledger.tasks import free_controls
 from coordinator.runtime.tasks.controls import command_batches
-from coordinator.runtime.tasks.members import NO_MEMBERS, ask_members, cancels_dead_letters, has_pending, probe
+from coordinator.runtime.tasks.members import NO_MEMBERS, ask_members, has_pending, probe
 from protocol.control.operator_requests import ProbeTasks, ReadRecords, RetryPhase
 from protocol.control.tasks import CANCELLED, BulkResult, controlled_states
 from protocol.errors import Refused, SnapshotError, describe
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coordinator.runtime.tasks.members import Coordinator
     from coordinator.runtime.tasks.timers import TaskTimers
     from protocol.control.tasks import TaskAction
+    from protocol.offline.task_census import Remaining
     from protocol.offline.tasks import TaskList
     from protocol.ports import ObjectStore
     from protocol.task_selection import TaskSelection
@@ -63,7 +64,6 @@ class BulkActions:
         table = self._ledger.state.tasks
         tokens = [token for token in tokens if token not in table or not table[token].cancels_all]
         quiet: list[str] = []
-        with_dead_letters = False
         for start in range(0, len(tokens), TASKS_PER_PROBE_MAX):
             batch = tuple(tokens[start : start + TASKS_PER_PROBE_MAX])
             if action == "retry":
@@ -71,16 +71,14 @@ class BulkActions:
                 continue
             answers = await probe(self._coordinator, ProbeTasks(tokens=batch))
             await self._cancel([token for token in batch if has_pending(answers, token)], by, result)
-            with_dead_letters |= cancels_dead_letters(answers)
             if answers.reports and not answers.unanswered:
                 quiet += (token for token in batch if not has_pending(answers, token))
             else:
                 result.unanswered += answers.unanswered or [NO_MEMBERS]
-        await self._cancel(await self._unfinished(quiet, result, with_dead_letters=with_dead_letters), by, result)
+        await self._cancel(await self._unfinished(quiet, result), by, result)
         result.tasks.sort()
         if action == "cancel":
             await self._timers.add_to_cancellation(result, query_of(selection).labels)
-        result.unanswered += result.skipped.values()  # programs of version 0.6.0 look only there
         result.unanswered = list(dict.fromkeys(result.unanswered))
         return result
 
@@ -118,13 +116,13 @@ class BulkActions:
         # A child fails before the parent that waits for it, and must not be retried after it.
         return [task.token for task in reversed(tasks)]
 
-    async def _unfinished(self, quiet: list[str], result: BulkResult, *, with_dead_letters: bool) -> list[str]:
+    async def _unfinished(self, quiet: list[str], result: BulkResult) -> list[str]:
         """Find the tasks whose work only an epoch shows: messages in flight, timers of sleepers, and dead letters."""
         unfinished = []
 
         async def examine(token: str) -> None:
             verdict = await self._detector.wait(token, until="work")
-            if verdict is None or verdict.remaining.has_work or (with_dead_letters and verdict.remaining.dead_letters):
+            if verdict is None or _is_cancellable(verdict.remaining):
                 unfinished.append(token)
 
         try:
@@ -188,6 +186,11 @@ class BulkActions:
             result.unanswered.append("some agents have no host at the moment, and their messages were not retried")
         if not all(report.durable for report in answers.reports):
             result.unanswered.append("no epoch has the retry yet, so a crash would bring the dead letters back")
+
+
+def _is_cancellable(remaining: Remaining) -> bool:
+    """Dead letters count too, because a later retry would continue their task."""
+    return remaining.has_work or bool(remaining.dead_letters)
 
 
 def _needs_confirmation(token: str, why: str) -> str:

@@ -61,11 +61,6 @@ def has_pending(answers: Answers[TaskReport], token: str) -> bool:
     return any(work.counts.pending for work in work_of(answers, token))
 
 
-def cancels_dead_letters(answers: Answers[TaskReport]) -> bool:
-    """Whether a task that has only dead letters can be cancelled. Otherwise a later retry would continue it."""
-    return any(report.cancels_dead_letters for report in answers.reports)
-
-
 async def probe(coordinator: Coordinator, query: ProbeTasks) -> Answers[TaskReport]:
     """Ask all members what they have of some tasks."""
     return await ask_members(coordinator, query, TaskReport)

@@ -104,9 +104,6 @@ class TaskTimers:
             return first, len(first) + sum(1 for _ in left)
 
         result.left_timers, result.left_timer_count = await self._coordinator.in_thread(read, _READ_SECONDS)
-        if not result.dry_run:
-            # In a preview, released clients would present these as timers that are going to be deleted.
-            result.timers = [DeletedTimer(timer.agent, timer.type, timer.key) for timer in result.left_timers]
 
     async def _take_epoch(self, reason: str) -> EpochRecord | None:
         async with asyncio.timeout(_EPOCH_SECONDS):

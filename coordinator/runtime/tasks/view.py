@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from coordinator.runtime.tasks.members import cancels_dead_letters, has_pending, work_of
+from coordinator.runtime.tasks.members import has_pending, work_of
 from protocol.control.task_reports import counts_by_kind
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskStatus
 from protocol.history.records import RUNNING, UNDONE, WAITING
@@ -71,7 +71,7 @@ class TaskView:
     @property
     def has_dead_letters_to_cancel(self) -> bool:
         """Whether a cancellation applies to the task even if it has finished."""
-        return self.retryable > 0 and cancels_dead_letters(self.answers)
+        return self.retryable > 0
 
     def status(self, control: TaskControl | None) -> TaskStatus:
         """Build the status. `control` is the task's entry in the ledger."""

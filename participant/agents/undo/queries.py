@@ -60,7 +60,6 @@ async def _run_query(host: AgentHost, query: Look) -> object:
     if query.place is None:
         view = past.view()
         view.busy = work[0].type if work else ""
-        view.needs_input = True
         return view
     head = past.head
     first = query.place.first

@@ -85,8 +85,6 @@ class StoredRows:
             here={agent: host for program in programs for agent, host in program.here.items()},
             hosts=tuple(sorted({kind for program in programs for kind in program.hosts})),
             history={kind: history[kind] for kind, (_, history) in newest.items() if kind in history},
-            strict=programs[-1].strict,
-            strict_level=programs[-1].strict_level,
         )
 
     def open_effects(self) -> EffectLedger:

@@ -47,5 +47,5 @@ def _ignores_cancellation(patcher: Patcher) -> None:
     """The cancellation of a task that has only dead letters does nothing."""
     from coordinator.runtime.tasks import bulk, view
 
-    for module in (bulk, view):
-        patcher.method(module, "cancels_dead_letters", lambda _: lambda _answers: False)
+    patcher.method(bulk, "_is_cancellable", lambda _: lambda remaining: remaining.has_work)
+    patcher.method(view.TaskView, "has_dead_letters_to_cancel", lambda _: False)

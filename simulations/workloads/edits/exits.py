@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Literal
 
-from protocol.control.operator_requests import DecideTurns, ListLetters, ListTurns
+from protocol.control.operator_requests import DecideTurns, ListTurns
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -43,5 +43,5 @@ async def take_exits(process: ParticipantProcess, orders: Mapping[str, Order]) -
 
 async def request(process: ParticipantProcess, wanted: ListTurns | DecideTurns) -> dict[str, Any]:
     """Make an operator's request about blocked turns. Return its answer, or nothing if it is refused."""
-    response = await process.consult(ListLetters(instead=wanted))
+    response = await process.consult(wanted)
     return {} if response.code else dict(json.loads(response.body))

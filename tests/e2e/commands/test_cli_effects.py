@@ -28,13 +28,13 @@ async def test_steps_are_previewed_and_settled_by_filter(tmp_path: Path) -> None
         for name in buyers:
             await host.ingest(f"buyer/{name}", Order(name, "diverge" if name == "eu-diverged" else "lost"))
         await world.in_doubt(4)
-        settle = ("effects", "settle", "--agent", "buyer/eu-*", "--step", "charge")
+        settle = ("steps", "settle", "--agent", "buyer/eu-*", "--step", "charge")
 
         preview = (await cleancut(world, *settle, "--did-not-happen", "--check", "--yes", "--json")).document
         assert sorted(row["agent"] for row in preview["effects"]) == ["buyer/eu-1", "buyer/eu-2"]
         assert preview["skipped"] == 1
         assert (await cleancut(world, *settle, "--did-not-happen")).code == 6, "a script must say --yes"
-        assert (await cleancut(world, "effects", "settle", "--did-not-happen", "--yes")).code == 2
+        assert (await cleancut(world, "steps", "settle", "--did-not-happen", "--yes")).code == 2
         wrong_type = await cleancut(world, *settle, "--result", "7", "--yes", "--json")
         assert wrong_type.code == 1
         assert len(wrong_type.document["failed"]) == 2
@@ -43,7 +43,7 @@ async def test_steps_are_previewed_and_settled_by_filter(tmp_path: Path) -> None
         ended = await cleancut(world, *settle, "--did-not-happen", "--yes")
         assert ended.code == 0
         assert ended.out.splitlines()[-1] == "settled 2 steps"
-        assert (await cleancut(world, "effects", "settle", "--all", "--take-recorded", "--yes")).code == 0
+        assert (await cleancut(world, "steps", "settle", "--all", "--take-recorded", "--yes")).code == 0
         await until(lambda: [buyer.receipts for buyer in buyers.values()] == [[2], [2], [1], []])
         assert [row["agent"] for row in await world.in_doubt()] == ["buyer/us"]
 
@@ -54,7 +54,7 @@ async def test_several_tokens_are_settled_together_unless_one_is_unknown(tmp_pat
         for name in "abc":
             await host.ingest(f"buyer/{name}", Order(name, "lost"))
         first, second, third = (row["token"] for row in await world.in_doubt(3))
-        settle = ("effects", "settle", "--did-not-happen", "--yes", "--json", first)
+        settle = ("steps", "settle", "--did-not-happen", "--yes", "--json", first)
 
         assert (await cleancut(world, *settle, "f" * 32)).code == 3
         settled = (await cleancut(world, *settle, second[:12])).document["settled"]
@@ -71,7 +71,7 @@ async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refus
     async with shop(tmp_path) as world:
         buyer = Buyer("a")
         one = await world.join("p1", buyer)
-        assert (await cleancut(world, "effects", "list", "--in-doubt")).out == "nothing is in doubt\n"
+        assert (await cleancut(world, "steps", "list", "--in-doubt")).out == "nothing is in doubt\n"
         await one.ingest("buyer/a", Order("o1"))
         (row,) = await world.in_doubt()
         token = row["token"]
@@ -83,15 +83,15 @@ async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refus
         await until(status, "the status says who waits")
         assert "buyer/a (in-doubt)" in (await cleancut(world, "participants")).out
         assert f"in-doubt: charge ({token})" in (await cleancut(world, "agent", "list")).out
-        listed = await cleancut(world, "effects", "list", "--in-doubt", "--json")
+        listed = await cleancut(world, "steps", "list", "--in-doubt", "--json")
         assert [effect["token"] for effect in listed.document["effects"]] == [token]
-        offline = await cleancut(world, "effects", "list", "--in-doubt", "--local", str(world.local), "--json")
+        offline = await cleancut(world, "steps", "list", "--in-doubt", "--local", str(world.local), "--json")
         assert [effect["token"] for effect in offline.document["effects"]] == [token]
 
         for arguments, code, said in [
-            (("effects", "settle", "f" * 32, "--did-not-happen"), 3, "there is no effect"),
-            (("effects", "settle", token, "--result", '"paid"'), 2, "The result must be an object"),
-            (("effects", "settle", token, "--take-recorded"), 6, "no result"),
+            (("steps", "settle", "f" * 32, "--did-not-happen"), 3, "there is no effect"),
+            (("steps", "settle", token, "--result", '"paid"'), 2, "The result must be an object"),
+            (("steps", "settle", token, "--take-recorded"), 6, "no result"),
             (("questions", "answer", token, "true"), 3, "there is no question"),
         ]:
             ended = await cleancut(world, *arguments)
@@ -101,18 +101,18 @@ async def test_an_operator_settles_a_waiting_step_and_a_second_decision_is_refus
         viewer.touch(mode=0o600)
         viewer.write_text(world.made.keys.token("viewer"))
         with_viewer = ("--token", str(viewer))
-        assert (await cleancut(world, "effects", "list", *with_viewer)).code == 0
-        ended = await cleancut(world, "effects", "settle", token, "--did-not-happen", *with_viewer)
+        assert (await cleancut(world, "steps", "list", *with_viewer)).code == 0
+        ended = await cleancut(world, "steps", "settle", token, "--did-not-happen", *with_viewer)
         assert ended.code == 6
 
-        ended = await cleancut(world, "effects", "settle", token, "--result", '{"number": 7}')
+        ended = await cleancut(world, "steps", "settle", token, "--result", '{"number": 7}')
         assert ended.code == 0
         assert ended.out == "charge of buyer/a: done (settled)\n"
         await until(lambda: buyer.receipts == [7], "the agent continued")
-        ended = await cleancut(world, "effects", "settle", token, "--result", '{"number": 7}')
+        ended = await cleancut(world, "steps", "settle", token, "--result", '{"number": 7}')
         assert ended.code == 0
         assert ended.out == "charge of buyer/a: done (settled) already\n"
-        ended = await cleancut(world, "effects", "settle", token, "--did-not-happen")
+        ended = await cleancut(world, "steps", "settle", token, "--did-not-happen")
         assert ended.code == 6
         assert "settled it, and that outcome is final" in ended.err
         assert buyer.calls == ["o1"]
@@ -189,7 +189,7 @@ async def test_agent_history_is_readable_over_the_api_and_from_a_dead_hosts_disk
         ]
 
         async def said() -> bool:
-            found = await cleancut(world, "effects", "list", "--in-doubt")
+            found = await cleancut(world, "steps", "list", "--in-doubt")
             return "p1 is not in this list: it is lost" in found.err
 
         await until(said, "the list says whose part is missing")
@@ -199,11 +199,11 @@ async def test_agent_history_is_readable_over_the_api_and_from_a_dead_hosts_disk
 async def test_without_a_quorum_no_empty_in_doubt_list_is_reported(tmp_path: Path) -> None:
     async with shop(tmp_path, 3) as world:
         leader = await world.made.leader()
-        assert (await cleancut(world, "effects", "list")).code == 0
+        assert (await cleancut(world, "steps", "list")).code == 0
         await leader.end(signal.SIGKILL)
         others = [coordinator for coordinator in world.made.coordinators if coordinator.running]
         await others[0].end(signal.SIGKILL)
-        ended = await cleancut(world, "effects", "list", "--in-doubt", "--timeout", "4")
+        ended = await cleancut(world, "steps", "list", "--in-doubt", "--timeout", "4")
         assert ended.code == 5
         assert ended.out == ""
 
@@ -266,15 +266,15 @@ async def test_what_a_killed_participant_left_in_doubt_is_found_and_settled_afte
             assert (await world.call("POST", "/v1/agents/buyer/b/messages", ask))[0] == 201
             (question,) = await world.open_questions()
             await until(victim.charges, "it was charged")
-            (row,) = (await cleancut(world, "effects", "list", "--json")).document["effects"]
+            (row,) = (await cleancut(world, "steps", "list", "--json")).document["effects"]
             assert row["standing"] == "under-way"
             await victim.kill()
 
-            offline = await cleancut(world, "effects", "list", "--in-doubt", "--local", str(world.local), "--json")
+            offline = await cleancut(world, "steps", "list", "--in-doubt", "--local", str(world.local), "--json")
             assert [effect["token"] for effect in offline.document["effects"]] == [row["token"]]
 
             async def named() -> bool:
-                return "p1 is not in this list" in (await cleancut(world, "effects", "list", "--in-doubt")).err
+                return "p1 is not in this list" in (await cleancut(world, "steps", "list", "--in-doubt")).err
 
             await until(named, "whoever looks now is told whose part is missing")
             hangs.unlink()
@@ -285,7 +285,7 @@ async def test_what_a_killed_participant_left_in_doubt_is_found_and_settled_afte
             assert again["token"] == question["token"]
             assert len(victim.charges()) == 1, "nothing is done again in silence"
             assert victim.charges()[0].split()[0] == row["token"], "what the other side is asked by"
-            ended = await cleancut(world, "effects", "settle", row["token"], "--result", '{"number": 1}')
+            ended = await cleancut(world, "steps", "settle", row["token"], "--result", '{"number": 1}')
             assert ended.code == 0
             assert ended.out == "charge of buyer/a: done (settled)\n"
             ended = await cleancut(world, "questions", "answer", question["token"], "true")
@@ -302,6 +302,6 @@ async def test_what_a_killed_participant_left_in_doubt_is_found_and_settled_afte
 
             await until(saved, "both agents continued with what they were told")
             assert len(victim.charges()) == 1
-            assert (await cleancut(world, "effects", "list", "--in-doubt")).out == "nothing is in doubt\n"
+            assert (await cleancut(world, "steps", "list", "--in-doubt")).out == "nothing is in doubt\n"
         finally:
             await victim.kill()

@@ -138,9 +138,8 @@ def test_a_worker_of_a_database_waits_for_the_last_worker_of_an_earlier_release(
         old.send_signal(ending)
         block_until(lambda: probe(port, "/healthz")[0] == 200, seconds=90)
         site.finish_payment(client)
-    for arguments in ((WORKER, f"database={url}"), ("-c", ASK, f"database={url}")):
-        assert site.start(site.old, "late", *arguments).wait(60) == 1
-        site.wait_for_log("late", "and this version of Cleancut reads up to")
+    assert site.start(site.old, "late", WORKER, f"database={url}").wait(60) == 1
+    site.wait_for_log("late", TOO_NEW)
 
 
 @pytest.mark.thorough

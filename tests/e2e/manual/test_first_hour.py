@@ -104,11 +104,11 @@ async def test_decision_shows_the_next_call_and_a_wrong_answer_shows_the_expecte
         for stream in (sys.stdin, sys.stderr):
             monkeypatch.setattr(stream, "isatty", lambda: True)
         monkeypatch.setattr(click.termui, "visible_prompt_func", lambda _: "")
-        said = await cleancut(f"effects settle {turn.token} --did-not-happen", codes=(6,))
+        said = await cleancut(f"steps settle {turn.token} --did-not-happen", codes=(6,))
         assert "payout/o'neil will call transfer('DE1', 7) now" in said
         assert desk.parked[0] is turn
         monkeypatch.setattr(click.termui, "visible_prompt_func", lambda _: "y")
-        assert "will not call transfer again" in await cleancut(f"""effects settle {turn.token} --result '"r1"'""")
+        assert "will not call transfer again" in await cleancut(f"""steps settle {turn.token} --result '"r1"'""")
         await until(lambda: not desk.parked)
 
 

@@ -198,8 +198,8 @@ def test_backup_is_incremental_and_restorable_after_retention_deletes_its_epochs
     assert list(cleancut("recover --from copy")["savepoints"]) == ["gold"]
     program = start("shop")
     assert orders(program, "c") == list("ab"), "it was charged after the backup"
-    (step,) = cleancut("effects list --in-doubt")["effects"]
-    cleancut(f"effects settle {step['token']} --result null")
+    (step,) = cleancut("steps list --in-doubt")["effects"]
+    cleancut(f"steps settle {step['token']} --result null")
     close_gap(cleancut)
     assert orders(program, "g") == list("abcg")
     assert lines("charges") == list("abcdefg")
@@ -253,7 +253,7 @@ def test_a_restore_of_a_backup_holds_a_charge_whose_record_has_expired(start, cl
     """Input outlives the records of steps, so the restored cluster replays an order without knowing of its charge."""
 
     def recorded():
-        return [step["task"] for step in cleancut("effects list")["effects"]]
+        return [step["task"] for step in cleancut("steps list")["effects"]]
 
     program = start("shop")
     program.order("a")
@@ -279,9 +279,9 @@ def test_a_restore_of_a_backup_holds_a_charge_whose_record_has_expired(start, cl
     settled = []
 
     def settle_and_compare():
-        for step in cleancut("effects list --in-doubt")["effects"]:
+        for step in cleancut("steps list --in-doubt")["effects"]:
             settled.append(step["task"])
-            cleancut(f"effects settle {step['token']} --result null")
+            cleancut(f"steps settle {step['token']} --result null")
         return orders(program) == list("abcde")
 
     block_until(settle_and_compare)

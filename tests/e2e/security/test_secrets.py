@@ -62,7 +62,7 @@ def test_a_folder_is_encrypted_rotated_while_it_runs_and_moved_by_an_export(star
     notes = {"b": CANARY, "c": "3", "d": "4"}
     assert program.order("d=4")["notes"] == notes
     program.crash()
-    assert cleancut("effects list", "copy")["effects"]
+    assert cleancut("steps list", "copy")["effects"]
     assert start("copy", program=VAULT).order()["notes"] == notes
     assert lines("steps") == ["a", "b", "c", "a", "d"]
     cleancut("epoch import shop.cleancut --trust --into copy", None, code=6)

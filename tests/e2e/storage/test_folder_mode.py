@@ -77,7 +77,7 @@ def test_commands_give_the_same_output_for_a_running_and_a_stopped_program(start
             "epochs": cleancut("epoch list")["epochs"][-2:],
             "shown": cleancut("epoch show gold"),
             "state": cleancut("epoch state gold buyer/a"),
-            "effects": [effect["arguments"] for effect in cleancut("effects list")["effects"]],
+            "effects": [effect["arguments"] for effect in cleancut("steps list")["effects"]],
             "questions": [question["token"] for question in cleancut("questions list")["questions"]],
             "letters": cleancut("dead-letters list")["dead_letters"],
         }

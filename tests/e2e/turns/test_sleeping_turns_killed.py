@@ -76,8 +76,6 @@ def test_check_tries_filed_turns_and_a_copy_asks_their_questions_again(start, cl
     assert len(asked) == count
     cleancut(f"questions answer {asked[0][1]} 7", "copy")
     # As for any open turn, the original may have continued after the epoch.
-    block_until(
-        lambda: [row["agent"] for row in cleancut("effects list --in-doubt", "copy")["effects"]] == [asked[0][0]]
-    )
+    block_until(lambda: [row["agent"] for row in cleancut("steps list --in-doubt", "copy")["effects"]] == [asked[0][0]])
     assert len(lines("done")) == count
     cleancut("epoch verify latest", "copy")

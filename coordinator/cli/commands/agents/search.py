@@ -50,7 +50,6 @@ def parse_conditions(conditions: tuple[str, ...]) -> dict[str, Any]:
             raise click.UsageError(f"--where has {path}{sign} twice; give only the stricter one")
         else:
             operands[sign] = value
-    # Earlier releases know only the plain list.
     return {path: operands["="] if operands.keys() == {"="} else operands for path, operands in where.items()}
 
 
@@ -122,7 +121,7 @@ def _fetch(
     request: Callable[[dict[str, Any]], dict[str, Any]], query: dict[str, Any], limit: int | None, *, count: bool
 ) -> dict[str, Any]:
     """Join the pages, up to `limit` matches. With `count`, keep only their number."""
-    from protocol.offline.agent_search import join_samples, require_operators_known
+    from protocol.offline.agent_search import join_samples
 
     matches = 0
     unhandled: int | None = 0
@@ -133,7 +132,6 @@ def _fetch(
     query = query | {"limit": limit or _PAGE_ROWS}
     while True:
         page = request(query)
-        require_operators_known(query["where"], page.get("samples"))
         if limit is not None:
             page = _shortened(page, limit - matches)
         matches += len(page["agents"])

@@ -96,7 +96,7 @@ def act_on_many(session: Session, action: str, selection: dict[str, object], *, 
 
 
 def _report_timers(preview: dict[str, Any]) -> None:
-    count = preview.get("timer_count")  # a coordinator of version 0.6.0 lacks it
+    count = preview["timer_count"]
     if count is None:
         note("this would also delete any timers of these tasks; `cleancut timers list` shows all timers")
         return
@@ -107,7 +107,7 @@ def _report_timers(preview: dict[str, Any]) -> None:
 
 
 def _report_left_timers(result: dict[str, Any]) -> None:
-    count = result.get("left_timer_count")  # an older coordinator lacks it
+    count = result["left_timer_count"]
     if count is None:
         note("timers with task=True and schedules are not cancelled by label; `cleancut timers list` shows all timers")
         return
@@ -126,12 +126,11 @@ def _timer_name(timer: dict[str, Any]) -> str:
 
 
 def _report_incomplete(session: Session, result: dict[str, Any]) -> None:
-    skipped = result.get("skipped", {})  # a coordinator of version 0.6.0 lacks it
+    skipped = result["skipped"]
     if not session.as_json:
         for token, reason in sorted(skipped.items()):
             say(f"skipped {token}: {reason}")
-    explained = set(skipped.values())
-    if missed := [reason for reason in result["unanswered"] if reason not in explained]:
+    if missed := result["unanswered"]:
         problem = f"tasks may have been missed: {'; '.join(missed)}"
         raise Failure(Exit.FAILED, problem, "repeat the command", code="not-reached", shown=True)
     if skipped:

@@ -232,7 +232,7 @@ def _start(session: Session, reason: str, *, wait: bool, full: bool) -> Any:  # 
     notified = False
     body: dict[str, object] = {"reason": reason, "wait": wait}
     if full:
-        body["full"] = True  # older coordinators refuse the key
+        body["full"] = True
     while True:
         remaining = TRIGGER_SECONDS if limit is None else limit - (time.monotonic() - started)
         try:
@@ -243,7 +243,6 @@ def _start(session: Session, reason: str, *, wait: bool, full: bool) -> Any:  # 
             if not notified:
                 note(f"cleancut: waiting: {failure.message}")
             notified = True
-        time.sleep(0.1)  # an older coordinator refuses at once
 
 
 @epoch.command()
@@ -620,10 +619,6 @@ def state(
         document = session.epochs.read(
             "epochs", number, "state", query=query, work=session.given.timeout or STATE_SECONDS
         )
-        if field(document, "more") is None and (name or key or offset):
-            raise Failure(
-                Exit.REFUSED, "this coordinator's older build does not support paging", "upgrade it, or use --offline"
-            )
     if not (store or offline or session.as_json):
         with suppress(Failure):  # print the state even if this extra lookup fails
             if field(session.epochs.read("epochs", number), "undone"):

@@ -37,7 +37,7 @@ def drain(session: Session, *, name: str, no_wait: bool) -> None:
     """
     row = session.client.call("POST", "participants", participant_id(name), "drain")
     agents = set() if row["state"] == "left" else set(row["agents"])
-    moving = agents.intersection(row.get("moving", ()))  # a cluster of an earlier release moves none
+    moving = agents.intersection(row["moving"])
     if not no_wait:
         row = _wait(session, partial(_still_to_drain, name, moving))[name]
     if staying := sorted(agents - moving):

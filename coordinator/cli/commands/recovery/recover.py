@@ -303,7 +303,7 @@ def _next_steps(group: Members | None, configs: list[CoordinatorConfig]) -> list
 
 
 def _accept_copies(local: Path) -> None:
-    """Let a strict program start on a copy, now that a gap holds the steps that it does not know."""
+    """Let a program start on a copy, now that a gap holds the steps that it does not know."""
     from protocol.system.original import is_proven_copy
 
     for marker in local.glob(f"*/{ORIGINAL_NAME}"):

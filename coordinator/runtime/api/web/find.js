@@ -54,7 +54,6 @@ function matching(query) {
   for (const { field, operator, text } of conditionsIn(query)) {
     operands.set(field, { ...operands.get(field), [operator.sign]: text });
   }
-  // Coordinators of earlier releases know only the plain value.
   const simplest = (signs) => (Object.keys(signs).join() === "=" ? signs["="] : signs);
   const where = Object.fromEntries([...operands].map(([field, signs]) => [field, simplest(signs)]));
   return { kind: query.kind, where, text: true, as_saved: Boolean(query.as_saved) };
@@ -66,9 +65,6 @@ async function search(query, signal) {
   const { where, ...kind } = matching(query);
   const ask = (body) => request(FIND, { body: { ...kind, ...body }, signal });
   const first = await ask({ epoch: pageOf ?? epoch, limit: 1 });
-  if (!first.samples && Object.values(where).some((wanted) => typeof wanted !== "string")) {
-    throw new Error("The coordinators run an earlier release, which only knows =. Upgrade them.");
-  }
   const found = { ...first, agents: [], unreadable: [], more: true, after, unhandled: 0, samples: new Map() };
   found.columns = fields?.split(",").filter(Boolean) ?? defaultColumns(Object.keys(where), found.known_fields);
   while (found.more && found.agents.length + found.unreadable.length < PAGE_SIZE) {

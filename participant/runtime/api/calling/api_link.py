@@ -23,7 +23,6 @@ from participant.runtime.api.calling.silent_servers import SilentServers
 from protocol.control.hosts import CLUSTER_HEADER, HOST_HEADER, WORKERS_HEADER, Hosts, is_plain_loopback
 from protocol.errors import ConfigError, Overloaded, Refused, describe
 from protocol.system.slow_links import seconds_for
-from protocol.version import OLDER_COORDINATOR, UNKNOWN_REQUEST_CODES
 
 if TYPE_CHECKING:
     import socket
@@ -425,8 +424,6 @@ class ApiLink:
             return self._failed(rotation, Refused(NOT_REACHED, reason))
         if status == 401:
             self._endpoints = None  # The folder may have been recreated with a new secret.
-        if code in UNKNOWN_REQUEST_CODES:
-            reason = f"{reason}: {OLDER_COORDINATOR}"
         self._set_failure(reason if code == "overloaded" else "")
         return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
 

@@ -14,7 +14,6 @@ from protocol.control.operator_requests import (
     DecideTurns,
     ForgetAgent,
     ForgetMatching,
-    ListLetters,
     ReadReply,
     ReadStreams,
     ResumeAgent,
@@ -94,7 +93,7 @@ class Requests:
                 inputs = await self._later_inputs(request)
             except SnapshotError as error:
                 inputs = str(error)
-            answer = Inspected(session=request.session, request=request.request, inputs=inputs, log_of=request.log_of)
+            answer = Inspected(session=request.session, request=request.request, inputs=inputs)
             self._send(answer, connection)
             return
         answer = Inspected(session=request.session, request=request.request)
@@ -106,7 +105,7 @@ class Requests:
         from participant.logs.later_input import later_inputs
 
         rules = request.left_out or ()
-        if not isinstance(request.log_of, str):
+        if not request.log_of:
             log = self._gate.log
             return LaterInputs() if log is None else await log.later(request.epoch, rules)
         from participant.runtime.persistence.postgres.erasure import DepartedLog, cluster_logs
@@ -141,8 +140,7 @@ class Requests:
             self._send(await self._streams.serve(request, request.what), connection)
             return
         answer = await self._operator_answers.answer(request)
-        what = request.what.instead if isinstance(request.what, ListLetters) else request.what
         decisions = SettleEffect, AnswerQuestion, DecideLetters, DecideTurns, ResumeAgent, ForgetAgent, ForgetMatching
-        if isinstance(what, decisions):
+        if isinstance(request.what, decisions):
             self._heartbeats.report_waiting()
         self._send(answer, connection)

@@ -46,6 +46,7 @@ from protocol.control.operator_requests import (
     AnswerQuestion,
     Cursor,
     DecideLetters,
+    DecideTurns,
     EraseAgent,
     ForgetAgent,
     ForgetMatching,
@@ -53,6 +54,7 @@ from protocol.control.operator_requests import (
     ListEffects,
     ListLetters,
     ListQuestions,
+    ListTurns,
     ProbeTasks,
     ReadAgent,
     ReadHistory,
@@ -85,7 +87,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.settlement import Settlement
     from participant.state.encoding.schema import Schema
     from protocol.control.messages import Consult
-    from protocol.control.operator_requests import ConsultRequest, DecideTurns, ListTurns
+    from protocol.control.operator_requests import ConsultRequest
     from protocol.ids import AgentId
 
 ANSWER_SECONDS_MAX: Final = 8.0
@@ -218,8 +220,8 @@ class OperatorAnswers:
             case ReadAgent():
                 host = next((candidate for candidate in self._hosts if candidate.id == request.agent), None)
                 return {**await agent_now(host, request, self._clock.now()), "participant": self._participant}
-            case ListLetters(instead=instead) if instead is not None:
-                return await self._blocked_turns(instead)
+            case ListTurns() | DecideTurns():
+                return await self._blocked_turns(request)
             case ListLetters() | DecideLetters() | ResumeAgent() | ForgetAgent() | ForgetMatching():
                 return await answer_failures(self._failures, request)
             case _:

@@ -125,7 +125,6 @@ class LocalTasks:
             report = TaskReport(
                 sending=bool(self._core.machine.outgoing_bytes),
                 undoable_kinds=self._undoable_kinds,
-                cancels_dead_letters=True,
             )
             report.tasks = dict((await self._scan(query)).found)
             report.asleep = [agent for agent in query.maybe_asleep if agent in self._sleepers.asleep]

@@ -25,7 +25,7 @@ PIECE: Final = b"CLCP"
 _HEADER: Final = struct.Struct(">4sII")
 LARGE_BYTES: Final = 32 * KIB
 UNFRAGMENTED_BYTES_MAX: Final = MIB + 4 * KIB
-"""Larger frames are fragmented. Earlier versions support neither pieces nor larger frames."""
+"""Larger frames are fragmented."""
 _FAST_BYTES_PER_SECOND: Final = 16 * MIB
 _PAUSE_SECONDS_MAX: Final = 120.0
 _NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)

@@ -50,7 +50,7 @@ class Clerk(Agent, kind="clerk"):
 
 async def test_steps_that_retry_by_themselves_are_not_in_doubt_whether_stopped_or_running(tmp_path, capsys):
     async def in_doubt():
-        assert await asyncio.to_thread(cleancut, ["effects", "list", "--in-doubt", "--json", f"--dir={tmp_path}"]) == 0
+        assert await asyncio.to_thread(cleancut, ["steps", "list", "--in-doubt", "--json", f"--dir={tmp_path}"]) == 0
         return {row["agent"].removeprefix("clerk/") for row in json.loads(capsys.readouterr().out)["effects"]}
 
     clerks = [Clerk(name) for name in STEPS]

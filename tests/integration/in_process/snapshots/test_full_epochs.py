@@ -253,18 +253,3 @@ async def test_a_false_report_of_damage_rewrites_nothing(cluster):
     await report_damage(cluster)
     await until(lambda: cluster.coordinator.ledger.state.committed > saved.number)
     assert not any(key.startswith("packs/") for key in objects(cluster).keys() - before.keys())
-
-
-async def test_a_participant_of_the_last_release_is_named_and_gets_no_new_message(cluster):
-    (lease,) = cluster.coordinator.leader._context.leases.all()
-    lease.rewrites = False
-    refusal = await trigger_full(cluster)
-    assert refusal["code"] == "too-old"
-    assert "p1" in refusal["sentence"]
-    assert (await report_damage(cluster))["too_old"] == ["p1"]
-
-    # The schedule raises an alert, and holds no other epoch up.
-    cluster.coordinator.configure(full_every_ns=1)
-    (alert,) = cluster.coordinator.leader.rewrites.alerts()
-    assert "p1" in alert.detail
-    await cluster.epoch()

@@ -106,8 +106,8 @@ async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder
         assert await ends("doubt-yes") == [("open", ("in-doubt", 1, None))]
         assert "the bank hung up" in parked["doubt-yes"].reason
         await desk.settle(parked["doubt-yes"].token, Happened("T-1"))
-        await cleancut("effects", "settle", parked["doubt-no"].token, "--did-not-happen")
-        await cleancut("effects", "settle", parked["diverges"].token, "--take-recorded")
+        await cleancut("steps", "settle", parked["doubt-no"].token, "--did-not-happen")
+        await cleancut("steps", "settle", parked["diverges"].token, "--take-recorded")
         await desk.wait_idle()
         assert await ends("busy") == [("committed", ("ran", 4, None))]
         assert await ends("doubt resolved") == [("committed", ("resolved", 1, None))]
@@ -117,7 +117,7 @@ async def test_each_step_outcome_is_distinguished_and_counts_actual_calls(folder
             "task", "show", "doubt-no"
         )
         assert await ends("diverges") == [("settled operator",), ("committed", RAN)]
-        assert {effect["why"] for effect in (await cleancut("effects", "list", "--json"))["effects"]} == {""}
+        assert {effect["why"] for effect in (await cleancut("steps", "list", "--json"))["effects"]} == {""}
 
 
 async def test_a_later_attempt_that_did_nothing_leaves_the_step_in_doubt(folder, cleancut, ends):
@@ -216,7 +216,7 @@ async def test_a_count_is_a_lower_bound_while_calls_may_be_unknown(folder, clean
         assert CALLS["rent"] == 2
         (name,) = await until(open_gaps)
         assert name.startswith(gap)
-        await cleancut("effects", "close-gap", name)
+        await cleancut("steps", "close-gap", name)
         await until(none_is_open)
         assert await counted(desk, "plain", "after") == (1, True, "done")
 
@@ -256,7 +256,7 @@ async def test_a_crash_loses_neither_a_count_nor_the_error_of_a_step_in_doubt(fo
     program = f"from {__name__} import *; asyncio.run(die_in_doubt({str(folder)!r}))"
     child = await asyncio.create_subprocess_exec(sys.executable, "-c", program, cwd=ROOT, env=ENVIRONMENT)
     assert await child.wait() == 9
-    assert "the bank hung up" in (await cleancut("effects", "list", "--in-doubt", "--json"))["effects"][0]["why"]
+    assert "the bank hung up" in (await cleancut("steps", "list", "--in-doubt", "--json"))["effects"][0]["why"]
     assert await ends("doubt") == [("open", ("in-doubt", 1, None))]
     CALLS["doubt"] = 1
     async with Participant(hosts=[Payout], folder=folder) as desk:

@@ -68,7 +68,7 @@ async def test_unusual_agent_names_stay_distinct_in_every_interface(tmp_path, ca
             state = json.loads(await cleancut("epoch", "state", "latest", customer.id, "--json"))
             assert state["fields"]["cents"] == customer.cents == cents
         assert HARD in await cleancut("agent", "list")
-        assert HARD in await cleancut("effects", "list", "--agent", f"customer/{HARD}")
+        assert HARD in await cleancut("steps", "list", "--agent", f"customer/{HARD}")
 
         async def hint():
             return re.search(r"`cleancut (agent resume .*?)`", await cleancut("status"))

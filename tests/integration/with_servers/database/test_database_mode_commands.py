@@ -30,7 +30,7 @@ DESK = "tests.support.programs.desk_worker"
 WAITING = {
     "task list": ["piano", "poison", "slow", "tea"],
     "agent list": ["piano", "poison", "slow", "tea"],
-    "effects list": ["piano", "slow", "tea"],
+    "steps list": ["piano", "slow", "tea"],
     "questions list": ["piano"],
     "dead-letters list": ["poison"],
 }
@@ -69,7 +69,7 @@ def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, sai
             team.ingest(f"desk/{item}", Order(item), token=item, timeout=PATIENCE)
         block_until(lambda: desks_in(said) == WAITING)
         assert order(team, "poison", "last") == 1, "so the dead letter is in the log"
-        waiting = WAITING | {line: sorted([*WAITING[line], "poison"]) for line in ("task list", "effects list")}
+        waiting = WAITING | {line: sorted([*WAITING[line], "poison"]) for line in ("task list", "steps list")}
         block_until(lambda: page.api("status")["leader"] == first.id)
         assert "conditional writes" in said("doctor", None)
 
@@ -80,7 +80,7 @@ def test_commands_work_while_workers_run_die_are_replaced_and_leave(workers, sai
         assert desks_in(said) == waiting
         assert "Sell the piano?" in said("task show piano")
         assert "receipt for tea" in said("agent history desk/poison")
-        assert "desk/slow" in said("effects list --in-doubt")
+        assert "desk/slow" in said("steps list --in-doubt")
         assert "needs a running worker" in said("epoch trigger", 6)
         assert page.api("status")["stopped"] == "database"
         assert [question["agent"] for question in page.api("questions")["questions"]] == ["desk/piano"]

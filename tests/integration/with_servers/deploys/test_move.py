@@ -141,8 +141,8 @@ def shop(workers, tmp_path, ask):
         assert new.call("shop/bob", Buy("asks"), "open") == ["paid asks!"]
         there = ("--database", workers.url)
         block_until(lambda: "shop/cy is parked" in new.log.read_text())  # until then the step counts as under way
-        (step,) = block_until(lambda: ask("effects", "list", "--in-doubt", *there)["effects"])
-        ask("effects", "settle", step["token"], "--result", '"settled"', *there)
+        (step,) = block_until(lambda: ask("steps", "list", "--in-doubt", *there)["effects"])
+        ask("steps", "settle", step["token"], "--result", '"settled"', *there)
         assert new.call("shop/cy", Buy("hangs"), "cut") == ["settled"]
         assert bank() == ["a", "asks", "b", "c", "hangs"]
         assert all(ask("task", "show", token, *there)["turns"] for token in ("first", "second"))
@@ -277,7 +277,7 @@ def test_a_log_that_is_given_up_counts_as_a_lost_disk(shop, workers, ask, tmp_pa
     (new,) = workers.start(program=PROGRAM)
     assert new.call("shop/ann", Buy("a"), "first") == ["paid a"]
     new.ask("shop/ann", Buy("b"))
-    block_until(lambda: ask("effects", "list", "--in-doubt", "--database", workers.url)["effects"])
+    block_until(lambda: ask("steps", "list", "--in-doubt", "--database", workers.url)["effects"])
     assert (tmp_path / "bank").read_text().split().count("b") == 1
 
 

@@ -96,8 +96,8 @@ class Rig:
     async def close_gap(self, *options):
         (alert,) = await until(partial(self.alerts, "gap"))
         assert alert["gap"] in json.dumps(await self.command("doctor", code=1))
-        assert (await self.command("effects", "close-gap", "another", code=3))["error"]["code"] == "no-gap"
-        await self.command("effects", "close-gap", alert["gap"], *options)
+        assert (await self.command("steps", "close-gap", "another", code=3))["error"]["code"] == "no-gap"
+        await self.command("steps", "close-gap", alert["gap"], *options)
 
         async def is_closed():
             return not await self.alerts("gap")
@@ -144,7 +144,7 @@ async def test_recover_undoes_nothing_that_the_database_has_and_repeats_no_step_
         doubted = asyncio.ensure_future(rig.pay("doubted", findable=False))
         (step,) = await world.in_doubt()
         assert await rig.close_gap() == told["gap"]
-        await rig.command("effects", "settle", step["token"], "--result", '"seen"')
+        await rig.command("steps", "settle", step["token"], "--result", '"seen"')
         await doubted
         await rig.pay("after", findable=False)
         assert rig.charged == ["kept", "found", "doubted", "new", "after"]
@@ -259,7 +259,7 @@ async def test_a_blocked_step_is_released_after_a_restart_but_not_once_it_has_be
         await rig.epoch()
         await rig.lose_coordinator()
         gap = (await rig.recover())["gap"]
-        release = partial(rig.command, "effects", "close-gap", gap, "--release")
+        release = partial(rig.command, "steps", "close-gap", gap, "--release")
         await rig.host.ingest("till/main", Pay("hangs", findable=False))
         (step,) = await world.in_doubt()
         assert step["gaps"] == [gap]
@@ -273,7 +273,7 @@ async def test_a_blocked_step_is_released_after_a_restart_but_not_once_it_has_be
         await until(both_are_open)
         await world.in_doubt()
         assert (await release(code=6))["error"]["code"] == "gap-open"
-        assert (await rig.command("effects", "close-gap", "postgresql/other", "--release"))["released"] == []
+        assert (await rig.command("steps", "close-gap", "postgresql/other", "--release"))["released"] == []
         assert (await release())["released"] == [step["token"]]
         await until(lambda: rig.charged)
 

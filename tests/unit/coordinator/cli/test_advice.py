@@ -36,4 +36,4 @@ def test_suggested_commands_accept_the_location_option(words):
 def test_the_help_begins_with_quickstart_and_has_each_command_once(cli):
     names = re.findall(r"^  ([a-z][a-z-]+)  ", cli("--help").out, re.MULTILINE)
     assert names[0] == "quickstart"
-    assert sorted([*names, "effects"]) == root.list_commands(click.Context(root))
+    assert sorted(names) == root.list_commands(click.Context(root))

@@ -56,16 +56,16 @@ TURN = {
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("effects", "settle", TOKEN), "pass exactly one of"),
-        (("effects", "settle", TOKEN, "--result", "1", "--did-not-happen"), "pass exactly one of"),
-        (("effects", "settle", TOKEN, "--take-recorded", "--did-not-happen"), "pass exactly one of"),
-        (("effects", "settle", TOKEN, "--result", "paid"), "not JSON"),
-        (("effects", "settle", TOKEN, "--result", "NaN"), "NaN is not valid JSON"),
-        (("effects", "settle", TOKEN, "--result", "[" * 100_000), "not JSON"),
-        (("effects", "settle", "../../x", "--result", "1"), "is not a valid token"),
-        (("effects", "settle", "", "--result", "1"), "is not a valid token"),
-        (("effects", "list", "--agent", "buyer"), "buyer"),
-        (("effects", "list", "--limit", "0"), "--limit"),
+        (("steps", "settle", TOKEN), "pass exactly one of"),
+        (("steps", "settle", TOKEN, "--result", "1", "--did-not-happen"), "pass exactly one of"),
+        (("steps", "settle", TOKEN, "--take-recorded", "--did-not-happen"), "pass exactly one of"),
+        (("steps", "settle", TOKEN, "--result", "paid"), "not JSON"),
+        (("steps", "settle", TOKEN, "--result", "NaN"), "NaN is not valid JSON"),
+        (("steps", "settle", TOKEN, "--result", "[" * 100_000), "not JSON"),
+        (("steps", "settle", "../../x", "--result", "1"), "is not a valid token"),
+        (("steps", "settle", "", "--result", "1"), "is not a valid token"),
+        (("steps", "list", "--agent", "buyer"), "buyer"),
+        (("steps", "list", "--limit", "0"), "--limit"),
         (("questions", "answer", TOKEN, "yes"), "not JSON"),
         (("questions", "answer", TOKEN), "JSON"),
         (("questions", "answer", "a b", "true"), "is not a valid token"),
@@ -99,7 +99,7 @@ def test_a_refused_decision_exits_with_the_reason(
     # No time is left for a second round, and plenty for the first, however busy the machine is.
     monkeypatch.setattr(client, "ROUND_PAUSE_SECONDS", 60.0)
     for method, path, arguments in [
-        ("POST", f"/v1/effects/{TOKEN}/settle", ("effects", "settle", TOKEN, "--did-not-happen")),
+        ("POST", f"/v1/effects/{TOKEN}/settle", ("steps", "settle", TOKEN, "--did-not-happen")),
         ("POST", f"/v1/questions/{TOKEN}/answer", ("questions", "answer", TOKEN, "true")),
     ]:
         api.refuse(method, path, status, code, "it is \x1b[31mso", "do that")
@@ -119,7 +119,7 @@ def test_effects_are_a_table_and_whoever_is_missing_is_reported(ask: Cli, api: F
         "unanswered": [{"participant": "p2", "why": "it is lost"}],
     }
     api.on("GET", "/v1/effects", answer)
-    ended = ask("effects", "list", "--in-doubt", "--agent", "buyer/a", "--limit", "2")
+    ended = ask("steps", "list", "--in-doubt", "--agent", "buyer/a", "--limit", "2")
     assert ended.code == 0
     assert api.asked[-1].query == {"in_doubt": "1", "agent": "buyer/a", "limit": "2"}
     for part in (
@@ -135,15 +135,15 @@ def test_effects_are_a_table_and_whoever_is_missing_is_reported(ask: Cli, api: F
         assert part in ended.out
     assert f"--before {EFFECT['cursor']}" in ended.out
     assert "p2 is not in this list: it is lost" in ended.err
-    assert ask("effects", "list", "--json").document == answer
+    assert ask("steps", "list", "--json").document == answer
     api.on("GET", "/v1/effects", {"effects": [], "more": False, "unanswered": []})
-    assert ask("effects", "list", "--in-doubt").out == "nothing is in doubt\n"
-    assert ask("effects", "list").out == "no effects\n"
+    assert ask("steps", "list", "--in-doubt").out == "nothing is in doubt\n"
+    assert ask("steps", "list").out == "no effects\n"
 
 
 def test_a_response_from_another_build_is_shown_as_far_as_it_is_understood(ask: Cli, api: FakeApi) -> None:
     for path, arguments in [
-        ("/v1/effects", ("effects", "list")),
+        ("/v1/effects", ("steps", "list")),
         ("/v1/questions", ("questions", "list")),
         ("/v1/agents", ("agent", "list")),
         ("/v1/agents/buyer/a/history", ("agent", "history", "buyer/a")),
@@ -156,21 +156,21 @@ def test_a_response_from_another_build_is_shown_as_far_as_it_is_understood(ask: 
 def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
     path = f"/v1/effects/{TOKEN}/settle"
     api.on("POST", path, {"participant": "p1", "duplicate": False, "effect": DONE})
-    ended = ask("effects", "settle", TOKEN, "--result", '{"number": 7}')
+    ended = ask("steps", "settle", TOKEN, "--result", '{"number": 7}')
     assert ended.code == 0
     assert api.asked[-1].body == {"result": {"number": 7}}
     assert ended.out == "charge of buyer/a: done (settled)\n"
-    ended = ask("effects", "settle", TOKEN, "--result", "null")
+    ended = ask("steps", "settle", TOKEN, "--result", "null")
     assert api.asked[-1].body == {"result": None}
     api.on(
         "POST",
         path,
         {"participant": "p1", "duplicate": True, "effect": {**EFFECT, "state": "released", "standing": ""}},
     )
-    ended = ask("effects", "settle", TOKEN, "--did-not-happen")
+    ended = ask("steps", "settle", TOKEN, "--did-not-happen")
     assert api.asked[-1].body == {"did_not_happen": True}
     assert ended.out == "charge of buyer/a: released already\n"
-    ended = ask("effects", "settle", TOKEN, "--take-recorded")
+    ended = ask("steps", "settle", TOKEN, "--take-recorded")
     assert api.asked[-1].body == {"take_recorded": True}
     assert ended.out == "charge of buyer/a: its recorded result is taken\n"
 
@@ -269,7 +269,7 @@ def test_status_and_participants_show_waiting_agents(ask: Cli, api: FakeApi) -> 
 def test_a_local_folder_is_read_without_any_coordinator(cli: Cli, tmp_path: Path) -> None:
     nowhere = tmp_path / "nowhere"
     for arguments in (
-        ("effects", "list"),
+        ("steps", "list"),
         ("questions", "list"),
         ("agent", "list"),
         ("agent", "history", "buyer/a"),
@@ -283,7 +283,7 @@ def test_a_local_folder_is_read_without_any_coordinator(cli: Cli, tmp_path: Path
     assert "sent Number to buyer/other 4" in cli("agent", "history", "buyer/a", "--local", tmp_path / "p1").out
     assert cli("agent", "history", "buyer/b", "--local", tmp_path).code == 3
     assert "buyer/a" in cli("agent", "list", "--local", tmp_path).out
-    ended = cli("effects", "list", "--local", tmp_path)
+    ended = cli("steps", "list", "--local", tmp_path)
     assert ended.code == 1
     assert "no participant's effects log" in ended.err
     segment = next((tmp_path / "p1" / "log").iterdir())
@@ -293,8 +293,7 @@ def test_a_local_folder_is_read_without_any_coordinator(cli: Cli, tmp_path: Path
     assert json.loads(ended.out)["error"]["exit"] == 4
 
 
-@pytest.mark.parametrize("name", ["steps", "effects"])
-def test_steps_and_its_alias_list_the_same_rows(api, ask, name):
+def test_json_lists_the_rows_of_the_route(api, ask):
     page = {"effects": [EFFECT, DONE], "more": False, "unanswered": []}
     api.on("GET", "/v1/effects", page)
-    assert ask(name, "list", "--json").document == page
+    assert ask("steps", "list", "--json").document == page

@@ -47,7 +47,7 @@ def test_unique_prefix_is_accepted(ask, api, *, route, verb, rest, typed, silent
         {route: [{"token": TWO}], "unanswered": silent},
     )
     api.on("POST", f"/v1/{route}/{TWO}/{verb}", {})
-    assert ask(route, verb, typed, rest).code == code
+    assert ask("steps" if route == "effects" else route, verb, typed, rest).code == code
     assert len(api.asked) == (2 if code else 3)
 
 

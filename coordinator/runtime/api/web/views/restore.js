@@ -113,8 +113,7 @@ export function View({ epoch, query }) {
   const record = result.data;
   const allowUnclaimed = query.unclaimed === "1";
   const allowReordering = query.reorder === "1";
-  // Coordinators of an earlier release refuse a key that they do not know.
-  const allowed = { allow_unclaimed: allowUnclaimed, ...(allowReordering && { allow_reordering: true }) };
+  const allowed = { allow_unclaimed: allowUnclaimed, allow_reordering: allowReordering };
   const preview = useApi(record && v1(["epochs", record.epoch, "check"]), {
     every: 0,
     body: { brief: true, inputs: true, samples: !query.all, ...allowed },
