@@ -16,6 +16,9 @@ STAMP := $(VENV)/.cleancut-installed
 QUICK_STAMP := $(VENV)/.cleancut-quick-installed
 PYTEST_ARGS ?=
 WITH_UV ?=
+PIP_INSTALL := $(PY) -m pip install -qq --disable-pip-version-check --no-compile
+# A lock file is complete, so nothing is resolved or fetched for a build. Later releases then cannot change the result.
+AS_LOCKED := --require-hashes --no-deps --no-build-isolation
 # PROGRAM:PACKAGE where their names differ.
 DEBIAN_PACKAGES := curl git nginx haproxy mosquitto redis-server strace faketime spin gcc chromium mariadbd:mariadb-server-core pg_createcluster:postgresql pgbouncer ip:iproute2 nft:nftables node:nodejs npm openssl java:default-jre-headless mvn:maven prometheus systemd-analyze:systemd
 # Debian keeps daemons such as mosquitto off a normal user's PATH, but the tests start them.
@@ -47,13 +50,14 @@ $(STAMP) $(QUICK_STAMP): pyproject.toml
 	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
 	@echo "installing $(filter %.lock,$^) into $(VENV)"
+	@# setuptools comes first, because it builds the packages that have no wheel.
+	@$(PIP_INSTALL) $(AS_LOCKED) -r <(sed -n '/^setuptools==/,/[^\\]$$/p' $(filter %.lock,$^))
 	@# uv is much faster but ignores pip's configuration, so it is opt-in (WITH_UV=1), with pip as the fallback.
-	@{ test -n "$(WITH_UV)" && $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9' && \
-	  $(PY) -m uv pip install -q --require-hashes -r $(filter %.lock,$^); } || \
-	  $(PY) -m pip install -qq --disable-pip-version-check --no-compile --require-hashes -r $(filter %.lock,$^)
+	@{ test -n "$(WITH_UV)" && $(PIP_INSTALL) 'uv>=0.9' && $(PY) -m uv pip install -q $(AS_LOCKED) -r $(filter %.lock,$^); } || \
+	  $(PIP_INSTALL) $(AS_LOCKED) -r $(filter %.lock,$^)
 	@# pip would compile on one core. Some packages hold files that are not meant to compile, or are rarely imported.
 	@$(PY) -m compileall -qq -j 0 -x '/site-packages/.*/(tests|lexers)/' $(VENV)/lib >/dev/null 2>&1 || true
-	@$(PY) -m pip install -qq --disable-pip-version-check --no-deps --no-build-isolation --no-index -e .
+	@$(PIP_INSTALL) --no-deps --no-build-isolation --no-index -e .
 	@# An editable install has no bytecode, and with PYTHONDONTWRITEBYTECODE it would never get any.
 	@$(PY) -m compileall -q -j 0 cleancut coordinator participant protocol simulations
 	@printf '%s\n' "$(CURDIR)" | tee $@ >$(QUICK_STAMP)
@@ -110,7 +114,7 @@ test-frameworks: $(STAMP) ## the adapters with the oldest and the newest version
 	@$(PY) -m tests.frameworks.versions $(VENV)/frameworks $(if $(WITH_UV),--with-uv) $(FRAMEWORKS_ARGS)
 
 .PHONY: compat
-compat: $(STAMP) ## check the API, programs and data of every release (about 19 minutes; a subset: COMPAT_ARGS=api)
+compat: $(STAMP) ## open and resume the stored data of every release (about 17 minutes; a subset: COMPAT_ARGS=d5c1e2f)
 	@$(PY) -m compat check $(COMPAT_ARGS)
 
 # A failing seed is printed with the command that reproduces it. Save such runs in tests/simulation/regress.
@@ -155,7 +159,7 @@ FUZZ ?= $(VENV)/fuzz
 FUZZ_SECONDS ?= 60
 .PHONY: fuzz
 fuzz: $(STAMP) ## fuzz the parsers for a minute (FUZZ_SECONDS=3600 FUZZ_ONLY=websocket)
-	@test -d $(FUZZ)/lib/atheris || $(PY) -m pip install -qq --disable-pip-version-check --target $(FUZZ)/lib 'atheris>=2.3'
+	@test -d $(FUZZ)/lib/atheris || $(PIP_INSTALL) --target $(FUZZ)/lib 'atheris>=2.3'
 	PYTHONPATH=$(FUZZ)/lib $(PY) -m tests.property.fuzz $(FUZZ) $(FUZZ_SECONDS) $(FUZZ_ONLY)
 
 .PHONY: soak
@@ -256,7 +260,7 @@ COMPILE = $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --fo
   --no-emit-index-url --no-emit-find-links --custom-compile-command 'make lock' pyproject.toml
 .PHONY: lock
 lock: $(STAMP) ## resolve pyproject.toml again into the lock files (LOCK_ARGS=--upgrade for newer versions)
-	@$(PY) -m uv --version >/dev/null 2>&1 || $(PY) -m pip install -qq --disable-pip-version-check 'uv>=0.9'
+	@$(PY) -m uv --version >/dev/null 2>&1 || $(PIP_INSTALL) 'uv>=0.9'
 	@$(COMPILE) --extra dev $(LOCK_ARGS) -o requirements.lock
 	@$(COMPILE) --group quick --constraint requirements.lock -o requirements-quick.lock
 	@echo "requirements.lock: $$(grep -c '==' requirements.lock) packages"

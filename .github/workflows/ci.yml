@@ -31,7 +31,6 @@ jobs:
         with:
           python-version: "3.11"
       - run: make check
-      - run: make compat COMPAT_ARGS=api
       - run: make site
 
   quick:
@@ -46,7 +45,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: env -u CI make test
+      # With each Python's own pip, as after a fresh clone.
+      - run: env -u CI make WITH_UV= test
 
   integration:
     runs-on: ubuntu-24.04

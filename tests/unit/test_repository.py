@@ -1,10 +1,13 @@
 """What a newcomer meets first: the lock file, the Makefile, the CI script and the folders' READMEs."""
 
+import hashlib
 import os
 import re
 import shutil
 import subprocess
+import sys
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -43,8 +46,36 @@ def test_the_quick_lock_file_is_a_complete_subset_of_the_full_one() -> None:
     assert {canonical(Requirement(text).name) for text in needed} <= quick.keys(), "run `make lock`"
 
 
-def test_lock_file_holds_build_backend_because_the_project_installs_without_isolation() -> None:
-    assert {"hatchling", "editables"} <= set(locked())
+@pytest.mark.parametrize("file", ["requirements.lock", "requirements-quick.lock"])
+def test_lock_file_holds_the_build_backends_because_nothing_is_built_in_isolation(file: str) -> None:
+    assert {"hatchling", "editables", "setuptools"} <= set(locked((ROOT / file).read_text(encoding="utf-8")))
+
+
+def write_wheel(folder: Path, name: str, version: str, metadata: str) -> str:
+    """Write an empty package, and return its entry for a lock file."""
+    path = folder / f"{name}-{version}-py3-none-any.whl"
+    info = f"{name}-{version}.dist-info"
+    with zipfile.ZipFile(path, "w") as wheel:
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{metadata}\n")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{info}/RECORD", "")
+    return f"{name}=={version} --hash=sha256:{hashlib.sha256(path.read_bytes()).hexdigest()}\n"
+
+
+def test_a_later_release_does_not_change_what_a_lock_file_installs(tmp_path: Path) -> None:
+    """When pip 23 resolves a requirement with an extra, it ignores the locked version and takes the newest."""
+    pytest.importorskip("pip")
+    lock = write_wheel(tmp_path, "shop", "1.0", "Requires-Dist: tokens[crypto]>=1")
+    lock += write_wheel(tmp_path, "tokens", "1.0", "Provides-Extra: crypto")
+    write_wheel(tmp_path, "tokens", "2.0", "Provides-Extra: crypto")
+    (tmp_path / "lock").write_text(lock)
+    options = re.search(r"^AS_LOCKED := (.*)$", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)[1]
+
+    pip = [sys.executable, "-m", "pip", "install", "--no-index", "--find-links", ".", "--target", "installed"]
+    subprocess.run([*pip, *options.split(), "-r", "lock"], cwd=tmp_path, check=True)
+
+    installed = sorted(path.stem for path in (tmp_path / "installed").iterdir())
+    assert installed == ["shop-1.0", "tokens-1.0"]
 
 
 def test_lock_file_names_no_place_and_hashes_every_package() -> None:
