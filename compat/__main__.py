@@ -2,17 +2,11 @@
 
 import signal
 import sys
-import tempfile
 import traceback
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import click
 
-from compat.api.check import check_api
-from compat.api.record import describe_api, format_api
-from compat.api.routes import ApiServer
 from compat.data import shop
 from compat.data.agency import check as agency_check
 from compat.data.agency import record as agency_record
@@ -24,24 +18,29 @@ from compat.data.desk import check as desk_check
 from compat.data.desk import record as desk_record
 from compat.data.kiosk import check as kiosk_check
 from compat.data.kiosk import record as kiosk_record
+from compat.data.market import check as market_check
+from compat.data.market import record as market_record
 from compat.data.office import check as office_check
 from compat.data.office import record as office_record
 from compat.data.studio import check as studio_check
 from compat.data.studio import record as studio_record
-from compat.programs import check_program
 from compat.support.environment import RELEASES_FOLDER, isolate_environment
 from compat.support.report import Report
 
 RECORDERS = {
     name: module.record_fixture
-    for module in (depot_record, desk_record, studio_record, office_record, agency_record, bureau_record, kiosk_record)
+    for module in (
+        depot_record,
+        desk_record,
+        studio_record,
+        office_record,
+        agency_record,
+        bureau_record,
+        kiosk_record,
+        market_record,
+    )
     for name in module.FIXTURES
 }
-
-
-def _check_api(report: Report) -> None:
-    with tempfile.TemporaryDirectory(prefix="compat-") as folder, ApiServer(folder) as server:
-        check_api(report, server)
 
 
 def _check_data(report: Report, folder: Path, name: str) -> None:
@@ -59,24 +58,17 @@ def _check_data(report: Report, folder: Path, name: str) -> None:
         bureau_check.check_fixture(report, folder, name)
     elif name.startswith("kiosk-"):
         kiosk_check.check_fixture(report, folder, name)
+    elif name.startswith("market-"):
+        market_check.check_fixture(report, folder, name)
     elif name.startswith(("alone-", "cluster-")):
         depot_check.check_fixture(report, folder, name)
     else:
         shop.check_fixture(report, folder, name)
 
 
-def _all_checks() -> dict[str, Callable[[Report], None]]:
-    checks: dict[str, Callable[[Report], None]] = {"api": _check_api}
-    for file in sorted(RELEASES_FOLDER.glob("*/programs/[!_]*.py")):
-        checks[f"programs/{file.parents[1].name}/{file.stem}"] = partial(check_program, program=file)
-    for file in sorted(RELEASES_FOLDER.glob("*/data/*.json")):
-        checks[f"data/{file.parents[1].name}/{file.stem}"] = partial(_check_data, folder=file.parent, name=file.stem)
-    return checks
-
-
 @click.group()
 def main() -> None:
-    """Check this checkout against earlier releases, or record a new release."""
+    """Check this checkout against the data of earlier releases, or record a new release's data."""
     isolate_environment()
     # Exit through an exception, so that context managers stop the child processes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
@@ -85,8 +77,8 @@ def main() -> None:
 @main.command()
 @click.argument("filters", nargs=-1)
 def check(filters: tuple[str, ...]) -> None:
-    """Run all checks, or those that match a filter: api, programs, data, RELEASE, NAME or RELEASE/NAME."""
-    checks = _all_checks()
+    """Check all fixtures, or those that match a filter: RELEASE, NAME or RELEASE/NAME."""
+    checks = {f"{file.parent.name}/{file.stem}": file for file in sorted(RELEASES_FOLDER.glob("*/*.json"))}
     selected = []
     for pattern in filters:
         matches = [name for name in checks if f"/{pattern}/" in f"/{name}/"]
@@ -96,7 +88,7 @@ def check(filters: tuple[str, ...]) -> None:
     report = Report()
     for name in dict.fromkeys(selected or checks):
         try:
-            checks[name](report)
+            _check_data(report, checks[name].parent, checks[name].stem)
         except Exception as error:
             traceback.print_exc()
             report.fail(f"{name} did not complete", repr(error))
@@ -106,23 +98,12 @@ def check(filters: tuple[str, ...]) -> None:
 
 @main.command()
 @click.argument("release")
-def record_api(release: str) -> None:
-    """Write this checkout's public interfaces to releases/RELEASE/api.json."""
-    text = format_api(describe_api())
-    target = RELEASES_FOLDER / release / "api.json"
-    target.parent.mkdir(exist_ok=True)
-    target.write_text(text + "\n")
-    print(f"wrote {target}")
-
-
-@main.command()
-@click.argument("release")
 @click.argument("names", nargs=-1, type=click.Choice(list(RECORDERS)))
-def record_data(release: str, names: tuple[str, ...]) -> None:
-    """Write the named data fixtures, or all of them, to releases/RELEASE/data."""
-    target = RELEASES_FOLDER / release / "data"
+def record(release: str, names: tuple[str, ...]) -> None:
+    """Write the named data fixtures, or all of them, to releases/RELEASE."""
+    target = RELEASES_FOLDER / release
     if not target.is_dir():
-        raise click.UsageError(f"Create {target} and copy the previous release's data/*.py into it first.")
+        raise click.UsageError(f"Create {target} and copy the previous release's programs into it first.")
     for name in names or RECORDERS:
         RECORDERS[name](target, name)
 

@@ -146,7 +146,7 @@ def check_restart(report: Report, cluster: Cluster, expected: dict[str, Any], la
 
     cluster.start_participants("p1", "p2")
     equal(cli("status")["incarnation"], before + (not turn), f"{label}: number of rollbacks")
-    in_doubt = until(lambda: cli("effects", "list", "--in-doubt")["effects"])
+    in_doubt = until(lambda: cli("steps", "list", "--in-doubt")["effects"])
     equal([step["agent"] for step in in_doubt], ["treasurer/main"], f"{label}: the step in doubt is in doubt")
     questions = until(lambda: cli("questions", "list")["questions"])
     equal(
@@ -155,7 +155,7 @@ def check_restart(report: Report, cluster: Cluster, expected: dict[str, Any], la
         f"{label}: the open question is open",
     )
     for step in in_doubt:
-        cli("effects", "settle", step["token"], "--result", '"settled"')
+        cli("steps", "settle", step["token"], "--result", '"settled"')
     for question in questions:
         cli("questions", "answer", question["token"], "true")
     again = cluster.send("buyer/main", "Order", {"id": "o1", "cents": 100}, token="order-1")
@@ -194,7 +194,7 @@ def check_fork(report: Report, folder: Path, program: Path, expected: dict[str, 
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Unpack one fixture into a temporary folder, and run all checks on it."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
         with tarfile.open(data / f"{name}.tar.xz") as packed:

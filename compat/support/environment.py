@@ -1,11 +1,9 @@
-"""Where the frozen releases and the manual are, and the environment in which checks run."""
+"""Where the releases' data is, and the environment in which checks run."""
 
 import os
 from pathlib import Path
 
 RELEASES_FOLDER = Path(__file__).resolve().parents[1] / "releases"
-
-RELEASES = sorted(file.parent.name for file in RELEASES_FOLDER.glob("*/api.json"))
 
 
 def isolate_environment() -> None:
@@ -17,8 +15,3 @@ def isolate_environment() -> None:
     # Child processes start in other folders, where relative paths would not resolve.
     if paths := os.environ.get("PYTHONPATH"):
         os.environ["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, paths.split(os.pathsep)))
-
-
-def page(path: str) -> str:
-    """Read a page of the manual, relative to the repository's root."""
-    return Path(path).read_text()

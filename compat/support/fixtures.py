@@ -49,6 +49,9 @@ def extract_archive(path: Path, target: Path) -> bool:
                     os.setxattr(target / member.name, "user.cleancut", bytes.fromhex(member.pax_headers[ATTRIBUTE]))
                 except (AttributeError, OSError):
                     has_attributes = False
+    # An unpacked folder would be refused as a copy. It stands for the original, which is upgraded in place.
+    for mark in target.glob("**/local/*/original"):
+        mark.unlink()
     return has_attributes
 
 

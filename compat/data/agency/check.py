@@ -223,7 +223,7 @@ class AgencyCheck:
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Check one fixture. A database dump is checked as an in-place upgrade."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary, contextlib.ExitStack() as stack:
         root = Path(temporary)

@@ -15,7 +15,7 @@ from compat.data.office.driver import Office
 
 
 class Agency(Office):
-    """A running `agency.py`: in folder mode, or in database mode with `strict=True`."""
+    """A running `agency.py`: in folder mode, or in database mode."""
 
     @property
     def has_inbox(self) -> bool:

@@ -57,7 +57,6 @@ class BureauCheck:
     def _check_restart(self) -> None:
         bureau = self.bureau
         (bureau.world / "broken").unlink()
-        (bureau.folder / "local/main/original").unlink()  # `strict` asks for this after a folder has moved.
         bureau.start()
         self._eventually(bureau.questions, self.expected["questions"], "the open questions and their ids")
         self._equal(bureau.cli("status")["incarnation"], self.expected["incarnation"], "there is no rollback")
@@ -129,7 +128,7 @@ def _without_rings(effects: list[str]) -> list[str]:
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Check one fixture."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
         root = Path(temporary)

@@ -12,7 +12,7 @@ from compat.data.agency.driver import Agency
 
 
 class Bureau(Agency):
-    """A running `bureau.py`, in folder mode with `strict=True`."""
+    """A running `bureau.py`, in folder mode."""
 
     def approve_as(self, approver: str, agent: str) -> Any:
         """Send an approval to a workflow, and return whether it was a duplicate. Most wait for that of `boss`."""

@@ -131,7 +131,7 @@ def check_restart(report: Report, depot: Depot, expected: dict[str, Any], label:
     for token, _ in waiting["questions"]:
         cli("questions", "answer", token, '"yes"')
     for token in waiting["in doubt"].values():
-        cli("effects", "settle", token, "--result", '"settled"')
+        cli("steps", "settle", token, "--result", '"settled"')
     clear_failures(report, depot, label)
     if depot.coordinators:
         depot.start_participants("p3")
@@ -154,7 +154,7 @@ def check_restart(report: Report, depot: Depot, expected: dict[str, Any], label:
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Unpack one fixture into a temporary folder, and run all checks on it."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
         with tarfile.open(data / f"{name}.tar.xz") as packed:
@@ -181,7 +181,7 @@ def check_fixture(report: Report, data: Path, name: str) -> None:
 
 def check_export(report: Report, data: Path) -> None:
     """Check that an exported epoch verifies with its public key, and that a program starts from it."""
-    label = f"{data.parent.name}/export"
+    label = f"{data.name}/export"
     file = data / "export.cleancut"
     key = data / "export.pub"
     expected = json.loads((data / "export.json").read_text())

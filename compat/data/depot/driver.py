@@ -72,7 +72,7 @@ class Depot(Cluster):
             "questions": [
                 [question["token"], question["question"]] for question in self.cli("questions", "list")["questions"]
             ],
-            "in doubt": {step["agent"]: step["token"] for step in self.cli("effects", "list", "--in-doubt")["effects"]},
+            "in doubt": {step["agent"]: step["token"] for step in self.cli("steps", "list", "--in-doubt")["effects"]},
             "dead letters": sorted(
                 [letter["id"], letter["agent"], letter["type"], letter["body"]] for letter in letters
             ),
@@ -103,5 +103,5 @@ def agents_of(folder: Path, epoch: int) -> dict[str, Any]:
 
 def steps_of(folder: Path) -> list[Any]:
     """List the steps recorded in the participants' local files, including archived ones."""
-    listed = run_json("effects", "list", "--local", folder / "local", "--limit", 1000)
+    listed = run_json("steps", "list", "--local", folder / "local", "--limit", 1000)
     return sorted([step["agent"], step["name"], step["token"], step["state"]] for step in listed["effects"])

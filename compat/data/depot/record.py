@@ -165,7 +165,7 @@ def run_workload(depot: Depot, name: str) -> dict[str, Any]:
     if name.endswith("killed"):
         depot.ingest(("treasurer/cut", "Job", {"id": "cut"}, "cut"))
         wait(lambda: "cut" in depot.effects)
-        (cut,) = cli("effects", "list", "--agent", "treasurer/cut")["effects"]
+        (cut,) = cli("steps", "list", "--agent", "treasurer/cut")["effects"]
         waiting["in doubt"]["treasurer/cut"] = cut["token"]
         expected["kept"] = depot.retained_epochs()
     fill()

@@ -101,13 +101,13 @@ def close_gaps(desk: Desk, expected: dict[str, Any]) -> None:
     """
 
     def asks(agent: str) -> bool:
-        for step in desk.cli("effects", "list", "--in-doubt", "--agent", agent)["effects"]:
+        for step in desk.cli("steps", "list", "--in-doubt", "--agent", agent)["effects"]:
             if "refund" in step["name"]:
-                desk.cli("effects", "settle", step["token"], "--did-not-happen")
+                desk.cli("steps", "settle", step["token"], "--did-not-happen")
         return agent in desk.questions()
 
     for name in set(desk.gaps()):
-        desk.cli("effects", "close-gap", name)
+        desk.cli("steps", "close-gap", name)
         until(lambda: all(asks(agent) for agent, _ in expected["cut"]))
 
 
@@ -208,7 +208,7 @@ def check_restart(report: Report, desk: Desk, expected: dict[str, Any], label: s
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Unpack one fixture into a temporary folder, and run all checks on it."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     if "tokens" in expected and time.time() > expected["made_at"] + 3649 * DAY:
         print(f"SKIPPED {label}: its keys have expired", flush=True)

@@ -58,8 +58,6 @@ class KioskCheck:
 
     def _check_restart(self) -> None:
         kiosk = self.kiosk
-        for mark in kiosk.folder.glob("local/*/original"):
-            mark.unlink()  # `strict` asks for this after a folder has moved.
         kiosk.start()
         self._equal(kiosk.cli("status")["incarnation"], self.expected["incarnation"], "there is no rollback")
         self._equal(kiosk.gaps(), [], "there is no gap")
@@ -114,7 +112,7 @@ class KioskCheck:
 
 def check_fixture(report: Report, data: Path, name: str) -> None:
     """Check one fixture."""
-    label = f"{data.parent.name}/{name}"
+    label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
         root = Path(temporary)

@@ -13,7 +13,7 @@ from compat.data.bureau.driver import Bureau
 
 
 class Kiosk(Bureau):
-    """A running `kiosk.py` with `strict=2`: in folder mode, or as a cluster with coordinators."""
+    """A running `kiosk.py`: in folder mode, or as a cluster with coordinators."""
 
     def open_renewals(self) -> dict[str, Any]:
         """Return the labels and the status of each open workflow `renewal`."""

@@ -52,10 +52,10 @@ def finish_turns(report: Report, studio: Studio, expected: dict[str, Any], label
     cli = studio.cli
     asked = poll(studio.questions, lambda questions: len(questions) >= len(expected["questions"]))
     equal(asked.items() ^ expected["questions"].items(), set(), f"{label}: the open questions and their tokens")
-    in_doubt = until(lambda: cli("effects", "list", "--in-doubt", "--agent", "claim/hangs")["effects"])
+    in_doubt = until(lambda: cli("steps", "list", "--in-doubt", "--agent", "claim/hangs")["effects"])
     equal([step["name"] for step in in_doubt], ["book"], f"{label}: the step that may have happened is in doubt")
     for step in in_doubt:
-        cli("effects", "settle", step["token"], "--result", "null")
+        cli("steps", "settle", step["token"], "--result", "null")
     some = [*studio.claims[:: len(studio.claims) // 6], studio.claims[-1]]
     for agent in (*(f"claim/{name}" for name in some), *(asker for asker in asked if not asker[-1].isdigit())):
         actual = studio.request(
@@ -159,7 +159,7 @@ def check_restart(report: Report, studio: Studio, expected: dict[str, Any], labe
             (status["incarnation"], gaps), (expected["incarnation"], []), f"{label}: no rollback, and there is no gap"
         )
     for name in gaps:
-        cli("effects", "close-gap", name)
+        cli("steps", "close-gap", name)
     finish_turns(report, studio, expected, label)
     check_undo(report, studio, expected, label)
 
@@ -197,7 +197,7 @@ def check_fixture(report: Report, data: Path, name: str) -> None:
 
 
 def _check_scenario(report: Report, data: Path, name: str, scenario: str) -> None:
-    label = f"{data.parent.name}/{name}, {scenario}"
+    label = f"{data.name}/{name}, {scenario}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary, contextlib.ExitStack() as stack:
         root = Path(temporary)

@@ -1,1 +1,0 @@
-"""Records a release's public interfaces, and compares this checkout with them."""

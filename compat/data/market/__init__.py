@@ -1,0 +1,1 @@
+"""A fixture for exact replay, decisions of operators, sagas and totals."""
