@@ -83,7 +83,7 @@ RENAMED_FIELD: Final = Check(
 INHERITED_DEADLINE: Final = Check(
     "inherited-deadline",
     Action.SAVES,
-    finds="A deploy may have removed [a workflow's open wait](lower-levels.md#edited-waits), so that the next one "
+    finds="A deploy may have removed [a workflow's open wait](matching.md#edited-waits), so that the next one "
     "would get its deadline.",
     remedy="The wait lasts its whole length. To keep the old deadline, put the edit under `ctx.patched`.",
 )
@@ -367,7 +367,7 @@ REDIRECTED_CALL: Final = Check(
 CHANGED_SEND: Final = Check(
     "changed-send",
     Action.FAILS_TURN,
-    finds="An unchanged workflow replays [a send](lower-levels.md#edited-sends) with other content than was sent.",
+    finds="An unchanged workflow replays [a send](matching.md#edited-sends) with other content than was sent.",
     remedy="Build it from the workflow's arguments, `ctx.now()`, `ctx.random` or the result of a step.",
 )
 OMITTED_EFFECT: Final = Check(

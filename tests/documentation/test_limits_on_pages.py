@@ -85,7 +85,6 @@ NAMED = [
     ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
     ("reference/steps.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
     ("reference/steps.md", f"has {limits.REPLAY_TIMEOUT_SECONDS:g} s to ask"),
-    ("reference/lower-levels.md", f"`CallTimeout` after {limits.CALL_SECONDS // 60} minutes"),
 ]
 
 

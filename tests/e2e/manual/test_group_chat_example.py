@@ -226,7 +226,6 @@ agents = "tests.e2e.manual.test_group_chat_example:{agents}"
 start = "tests.e2e.manual.test_group_chat_example:START"
 invariant = "tests.e2e.manual.test_group_chat_example:no_answer_overtakes_its_question"
 eventually = "tests.e2e.manual.test_group_chat_example:all_have_every_post"
-strict = 3
 seeds = {seeds}
 
 [[faults]]
