@@ -91,9 +91,8 @@ def read_bool(name: str, value: object) -> bool:
 
 
 def read_strict(name: str, value: object) -> bool:
-    """``3`` or ``true``. Both mean what always applies: every check is on."""
-    word = bare(str(value)).lower()
-    if word == "1" or word not in (*_TRUE, "3"):
+    """``3`` or ``True``. Both mean what always applies: every check is on."""
+    if value is not True and value != 3:
         raise _invalid(
             name,
             value,

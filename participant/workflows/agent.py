@@ -147,7 +147,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 if ctx.run is not None and ctx.run.sagas is not None:
                     await ctx.run.sagas.finish(sys.exception())
                 if ctx.run is not None and ctx.run.hidden_error is not None:
-                    raise ctx.run.hidden_error  # whatever the function has made of its cancellation
+                    raise ctx.run.hidden_error.error  # whatever the function has made of its cancellation
             await running.hold_if_unproven()
             await running.children.notice_cancellations()
             await running.before_end()

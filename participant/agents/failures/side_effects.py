@@ -33,6 +33,8 @@ class Effect(NamedTuple):
     name: str
     is_finished: bool
     """False: it may or may not have happened."""
+    may_only_read: bool = False
+    """It is a finished step that takes no token and has no key, so it may be a read that is not declared as one."""
 
 
 Effects: TypeAlias = "dict[Position, Effect]"
@@ -57,7 +59,9 @@ def side_effects(host: AgentHost, turn_id: bytes) -> Effects:
     for entry in entries or ():
         if has_acted(entry):
             position = entry.kind.value, entry.name, entry.ordinal, entry.key
-            effects[position] = Effect(plain_name(entry.name), entry.ended)
+            traits_of_entry = decode_traits(entry.traits) if entry.traits else None
+            may_only_read = entry.ended and _may_only_read(entry.key, traits_of_entry)
+            effects[position] = Effect(plain_name(entry.name), entry.ended, may_only_read)
 
     journal = host.journals.get(turn_id, {})
     records = calls_in(journal.values())
@@ -80,9 +84,14 @@ def side_effects(host: AgentHost, turn_id: bytes) -> Effects:
     return effects
 
 
+def _may_only_read(key: bytes, traits: Traits | None) -> bool:
+    # A step that recovers by itself and is not harmless has a token or a resolver, which no read needs.
+    return not key and (traits is None or traits.harmless or not traits.recovers_automatically)
+
+
 def _effect_of(outcome: FinishedStep, traits: Traits | None) -> Effect | None:
     if outcome.kind == Kind.STEP and took_effect(outcome) and is_side_effect(traits):
-        return Effect(plain_name(outcome.name), is_finished=True)
+        return Effect(plain_name(outcome.name), is_finished=True, may_only_read=_may_only_read(outcome.key, traits))
     if outcome.kind != CALL:
         return None
     note = decode_note(outcome.result)
@@ -101,6 +110,12 @@ def describe_effects(effects: Effects) -> str:
     if finished and started:
         return f"finished {finished}, and started {started}"
     return f"finished {finished}" if finished else f"started {started}"
+
+
+def advise_repeatable(effects: Effects) -> str:
+    """Say how a read stops counting as a side effect. Return "" if none of these can be a read."""
+    names = _names(effect.name for effect in effects.values() if effect.may_only_read)
+    return f"If {names} only reads, pass repeatable=True, so that it is no side effect" if names else ""
 
 
 def _names(names: Iterable[str]) -> str:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import RecordedCall, ReplayHistory
     from participant.agents.steps.matching import Matcher
-    from participant.agents.steps.rules import Call, StepCall, TurnSteps
+    from participant.agents.steps.rules import Call, HiddenError, StepCall, TurnSteps
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
     from protocol.history.records import Step
@@ -32,7 +32,7 @@ class Run(Protocol):
     """Whether it has failed or was abandoned."""
     postponed: bool
     """Whether it was aborted, to start again once the effect ledger is loaded."""
-    hidden_error: Exception | None
+    hidden_error: HiddenError | None
     """The error that has ended its attempt without reaching the handler."""
 
     @property

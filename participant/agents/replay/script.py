@@ -6,6 +6,7 @@ one that began on this code. The script is a part of the replay history, and the
 Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
       line, and ``ctx.patched`` keeps an open turn on its old lines.
+    * A step that an edit has declared ``repeatable`` still reaches the line that it had.
     * Tasks may start in any order, as over a set. So those that have asked for the same so far may swap their lanes.
     * A faster replay may make a call that its first run has not made before a timeout expired. Such an *early* call
       waits for that expiry, and counts only if it survives it.
@@ -256,6 +257,11 @@ class Script:
         covers_expiry = self._is_complete or len(before) < len(lines)
         # Otherwise the line may have been dropped, and only the number of calls can tell.
         return covers_expiry or calls_before >= expiry.begun
+
+    def has_line_of(self, line: Line, position: Position) -> bool:
+        """Whether the run has yet to reach a line for this request, with its record at this position."""
+        unreached = (recorded for lines in self._by_lane.values() for recorded in lines)
+        return any(recorded.position == position and _is_same(recorded, line) for recorded in unreached)
 
     def is_early(self, line: Line) -> bool:
         """Whether a call has been put off, and must be passed to `request` again before it starts."""

@@ -1,7 +1,7 @@
 """Decides which errors of steps a handler must not catch. No I/O.
 
 A bank pays, and its answer is lost. A handler that catches the `ConnectionError` keeps the money in its books, and
-spends it again. So under ``known-outcome``, the error of a step that is still in doubt ends the attempt instead. The
+spends it again. So the error of a step that is still in doubt ends the attempt instead (``known-outcome``). The
 next attempt finds the open claim, and repeats the step, asks its resolver or parks.
 
 Rules:
@@ -14,7 +14,7 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.steps.nested import top_of
@@ -26,14 +26,21 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
 
+HOW_TO_CATCH: Final = (
+    "To let the handler catch such an error, pass repeatable=True for a read, raise StepFailed for a refusal, or "
+    "accept the unknown outcome with retry=Retry(attempts=1)"
+)
+
+
+def hides_errors(context: Context, step: StepCall) -> bool:
+    """Whether these rules cover a step, and its call has not given the outcome up with ``retry=``."""
+    if top_of(context).is_conversation or spec_of(step.function) is not NO_SPEC:
+        return False
+    return step.retry is ONE_ATTEMPT
+
 
 def ends_attempt(context: Context, step: StepCall, error: Exception) -> bool:
     """Whether the last error of a step that is in doubt is hidden from the code that awaits the step."""
-    if isinstance(error, Parking | Rejected):
+    if isinstance(error, Parking | Rejected) or error is step.own_timeout or not hides_errors(context, step):
         return False
-    if top_of(context).is_conversation or spec_of(step.function) is not NO_SPEC:
-        return False
-    is_given_up = step.retry is not ONE_ATTEMPT or error is step.own_timeout
-    if is_given_up:
-        return False
-    return not step.repeatable or error is step.inner_unknown
+    return not step.repeatable or (step.inner_unknown is not None and error is step.inner_unknown.error)

@@ -79,7 +79,7 @@ def dev(
     AGENTS is a list of agent classes, agents, sinks and rules, or a function that returns one. A handler's error goes
     straight to its caller, and failed messages are retried at each start and after each edit. breakpoint() works.
     """
-    if strict is not None:
+    if strict not in {None, "3"}:
         read_strict("--strict", strict)
     given = given or ConnectionFlags()
     folder = folder or given.folder or DEFAULT_FOLDER

@@ -8,6 +8,7 @@ records.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.calls.answers import rejection_in
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.exchanges import Exchanges
+    from protocol.epochs.journal import Position
 
 _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
 
@@ -42,7 +44,7 @@ class ExactReplay:
         self._run = run
         self.script: Script | None = None
         """None until the records are loaded."""
-        self._before_load: list[Requested] = []
+        self._before_load: list[Callable[[], None]] = []
         self._is_held = False
         self._has_left_script = False
         self.after_replay: Callable[[], None] | None = None
@@ -59,25 +61,34 @@ class ExactReplay:
 
     def report_early_requests(self) -> None:
         """Compare the requests that were made while the records were loading."""
-        for request in self._before_load:
-            self._report(request)
+        for report in self._before_load:
+            report()
         self._before_load.clear()
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def request(self, sort: Sort, name: str, values: Fingerprint | None = None, seconds: float = 0.0) -> Line:
         """Report what the running task asks for. Raises `asyncio.CancelledError` if the turn is held."""
-        run = self._run
-        lane = run.context.current_lane()
+        request = self._new_request(sort, name, values, seconds)
+        self._once_loaded(partial(self._report, request))
+        return request.line
+
+    def _new_request(self, sort: Sort, name: str, values: Fingerprint | None, seconds: float = 0.0) -> Requested:
+        lane = self._run.context.current_lane()
         line = Line(lane.name, sort, name, values, seconds, lane.draws())
-        request = Requested(line, is_ordered=not run.has_threads)
-        if self.script is None and run.store.load() is None:
-            self._before_load.append(request)
+        return Requested(line, is_ordered=not self._run.has_threads)
+
+    def _once_loaded(self, report: Callable[[], None]) -> None:
+        if self.script is None and self._run.store.load() is None:
+            self._before_load.append(report)
         else:
-            self._report(request)
+            report()
         if self._is_held:
             raise asyncio.CancelledError
-        return line
+
+    def _report_if_recorded(self, request: Requested, position: Position) -> None:
+        if self.script is not None and self.script.has_line_of(request.line, position):
+            self._report(request)
 
     def request_call(self, call: Call) -> None:
         """Report a step or a question, and set its `Call.line` if it has one."""
@@ -89,6 +100,10 @@ class ExactReplay:
             spec = spec_of(call.function)
             if spec is NO_SPEC or spec.wrapped_call is not None:  # an adapter's steps follow its framework's records
                 call.line = self.request(Sort.STEP, step_name(call.name), values)
+        elif isinstance(call, StepCall) and (self.script is None or self.script.lines_left):
+            # Earlier code may not have declared it repeatable. That declaration is the remedy for many stops.
+            request = self._new_request(Sort.STEP, step_name(call.name), values)
+            self._once_loaded(partial(self._report_if_recorded, request, call.position))
 
     def in_order(self, line: Line, operation: Operation, work: Work) -> Work:
         """Return the work of a request. If that is new, it first waits until the run has reached all lines."""
@@ -180,7 +195,10 @@ class ExactReplay:
         run.history.forget_calls(lambda call: call.position not in earlier and not call.traits.repeatable)
         assert context.host.caller is not None, "turns have a scheduler"
         holds = cast("Exchanges", context.host.caller.exchanges()).holds
-        problem = checks.EXACT_REPLAY.describe(f"its open turn {problem}, or deploy the earlier code")
+        problem = f"its open turn {problem}, or deploy the earlier code"
+        if self.script is not None and not self.script.is_edited:
+            problem += ". If nothing was edited, take ids and times from ctx.uuid() and ctx.now()"
+        problem = checks.EXACT_REPLAY.describe(problem)
         holds.stop_replay(context, problem, is_edit=True)
 
     def _explain(self, departure: Departure, wanted: str) -> str:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.replay.history import RecordedTimeout, ReplayHistory
-    from participant.agents.steps.rules import Parking, StepCall, TurnSteps
+    from participant.agents.steps.rules import HiddenError, Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
@@ -69,7 +69,7 @@ class RunState:
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""
-        self.hidden_error: Exception | None = None
+        self.hidden_error: HiddenError | None = None
         """The error with which `end_attempt` has stopped the run."""
         self.is_closed = False
         self._parkings_caught = 0
@@ -125,16 +125,16 @@ class RunState:
             self.sequencer.close()
             end_parked(self.context, self.handler_task())
 
-    def end_attempt(self, error: Exception, awaiting: asyncio.Task[Any] | None) -> None:
+    def end_attempt(self, hidden: HiddenError, awaiting: asyncio.Task[Any] | None) -> None:
         """Fail the attempt with an error that the handler cannot catch. The task `awaiting` is about to be stopped.
 
         The handler sees only a cancellation. Its ``except`` and ``finally`` blocks can start nothing, since the next
         attempt continues from the same call.
         """
-        self.hidden_error = error
-        self.calls.broken = self.calls.broken or error
+        self.hidden_error = hidden
+        self.calls.broken = self.calls.broken or hidden.error
         if self.step is not None:
-            self.step.inner_unknown = error
+            self.step.inner_unknown = hidden
         self.sequencer.close()
         handler = self.handler_task()
         if handler is not None and handler is not awaiting:
