@@ -33,7 +33,6 @@ from participant.agents.failures import dropped_messages
 from participant.agents.messaging.messages import too_long
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.identity import encode_identity
-from participant.agents.steps.rules import HiddenError
 from participant.effects.entries import intent_digest
 from participant.runtime.execution.calls.call_environment import CallClock, CallEnvironment
 from participant.runtime.execution.calls.call_writer import CallWriter
@@ -380,7 +379,7 @@ def _end_attempt(caller: CallingTurn, request: Envelope) -> None:
     if turn is not None and not run.sequencer.closed:
         withdrawal.note_withdrawn(turn)
         error = CallDeadlock(f"{request.source} has withdrawn its call of {request.target} to break a cycle")
-        run.end_attempt(HiddenError(error), asyncio.current_task())
+        run.end_attempt(error, asyncio.current_task())
 
 
 def _error_for_handler(caller: CallingTurn, request: Envelope, note: CallNote) -> Exception:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from participant.agents.replay.lanes import OF_A_TASK
-from participant.agents.steps.rules import StepDiverged
+from participant.agents.steps.rules import HiddenError, StepDiverged
 from participant.runtime.execution.replay.supervision import end_parked
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.replay.history import RecordedTimeout, ReplayHistory
-    from participant.agents.steps.rules import HiddenError, Parking, StepCall, TurnSteps
+    from participant.agents.steps.rules import Parking, StepCall, TurnSteps
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
@@ -125,14 +125,14 @@ class RunState:
             self.sequencer.close()
             end_parked(self.context, self.handler_task())
 
-    def end_attempt(self, hidden: HiddenError, awaiting: asyncio.Task[Any] | None) -> None:
+    def end_attempt(self, error: Exception, awaiting: asyncio.Task[Any] | None, step: str = "") -> None:
         """Fail the attempt with an error that the handler cannot catch. The task `awaiting` is about to be stopped.
 
         The handler sees only a cancellation. Its ``except`` and ``finally`` blocks can start nothing, since the next
-        attempt continues from the same call.
+        attempt continues from the same call. `step` names the step that has raised the error, if one has.
         """
-        self.hidden_error = hidden
-        self.calls.broken = self.calls.broken or hidden.error
+        hidden = self.hidden_error = HiddenError(error, step)
+        self.calls.broken = self.calls.broken or error
         if self.step is not None:
             self.step.inner_unknown = hidden
         self.sequencer.close()
