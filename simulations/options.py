@@ -122,7 +122,7 @@ _WITHOUT_PEERS: Final = (
 FEATURES: Final = (
     *("trees", "inner", "queues", "threads", "objects", "bills", "doubts", "outages", "limits", "commits", "failures"),
     *("cancels", "tidy-commits", "tidy-questions", "timers", "reads", "task-factory", "on-demand", "audits"),
-    "background",
+    *("background", "calls"),
 )
 """What the handlers and users of the workload `mixed` may do."""
 CHANGES: Final = ("version", "function", "step", "kind", "broken", "taken-back")

@@ -50,7 +50,7 @@ def generate_mixed(seed: int, *, changes: bool = True) -> Run:
         faults = []
         options.turns |= not may_roll_back
     _make_small(options)
-    options.features = [feature for feature in FEATURES[:-1] if random.chance(1, _ONE_OF.get(feature, 2))]
+    options.features = [feature for feature in FEATURES[:-2] if random.chance(1, _ONE_OF.get(feature, 2))]
     if stream(seed, "mixed background").chance(1, 3):
         options.features.append("background")
     if change in {"kind", "broken"} and "on-demand" not in options.features:
@@ -72,7 +72,10 @@ def generate_mixed(seed: int, *, changes: bool = True) -> Run:
         # In a third of these runs the code changes during startup, so that a canary runs from the beginning.
         options.change, options.change_ns = change, random.pick((first.at_ns, first.at_ns, 150 * MS))
     if change in {"function", "step"}:
-        options.scripts = "none"  # a script would hold the turn before it comes to the renamed step
+        # A script would hold the turn before the renamed step, and a recorded call behind it would fail the turn.
+        options.scripts = "none"
+    else:
+        options.features.append("calls")
     return Run(options=options, faults=sorted((*faults, *restarts), key=lambda fault: (fault.at_ns, fault.kind)))
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     caught_by="P7",
     workload="mixed-unchanged",
     faults=setups.repeated("restore", (2500, 3500, 4500)),
-    world={"features": ["objects", "bills", "timers"]},
+    world={"features": ["objects", "bills", "timers", "calls"]},
 )
 def objects_equal(patcher: Patcher) -> None:
     """A step reuses another turn's result although they act on different objects."""
@@ -39,7 +39,7 @@ def objects_equal(patcher: Patcher) -> None:
     caught_by="I47",
     workload="mixed-unchanged",
     faults=(),
-    world={"features": ["background", "queues", "cancels"], "faults_ns": 15 * SECOND},
+    world={"features": ["background", "queues", "cancels", "calls"], "faults_ns": 15 * SECOND},
 )
 def child_tasks_not_cancelled(patcher: Patcher) -> None:
     """A cancellation reaches only the handler's own task."""
@@ -51,7 +51,7 @@ def child_tasks_not_cancelled(patcher: Patcher) -> None:
     caught_by="P10",
     workload="mixed-unchanged",
     faults=setups.repeated("crash-at", (1500, 2500, 3500), point="effect.called"),
-    world={"features": ["background", "queues", "doubts"]},
+    world={"features": ["background", "queues", "doubts", "calls"]},
 )
 def parked_handler_waits(patcher: Patcher) -> None:
     """A turn is parked only when its handler ends by itself."""
@@ -72,7 +72,7 @@ def started_cleanup_forgotten(patcher: Patcher) -> None:
     patcher.method(Canceller, "interrupt", interrupt)
 
 
-@mutant("errors-kept", caught_by="P10", workload="mixed-unchanged", faults=(), world={"features": ["outages"]})
+@mutant("errors-kept", caught_by="P10", workload="mixed-unchanged", faults=(), world={"features": ["outages", "calls"]})
 def errors_kept(patcher: Patcher) -> None:
     """A failed attempt keeps caught errors on which nothing depends."""
     patcher.method(Attempt, "record_no_result", lambda _: lambda self, step, of, number, error: self.pin(number))

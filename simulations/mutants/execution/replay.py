@@ -125,11 +125,11 @@ def new_prompt_diverges(patcher: Patcher) -> None:
     """A repeatable step with other arguments parks its turn."""
 
     def step(original: Any) -> Any:
-        def strict(self: Any, context: Any, calls: Any, call: Any) -> Any:
+        def refusing(self: Any, context: Any, calls: Any, call: Any) -> Any:
             call.diverged = "refuse"
             return original(self, context, calls, call)
 
-        return strict
+        return refusing
 
     patcher.method(StepRunner, "step", step)
 

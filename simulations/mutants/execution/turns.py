@@ -363,7 +363,7 @@ def input_acknowledged_on_entering(patcher: Patcher) -> None:
     caught_by="P5",
     workload="mixed",
     faults=setups.repeated("crash", (4000,), who="p1"),
-    world={"features": [], "turns": True, "change": "version", "change_ns": 4 * SECOND},
+    world={"features": ["calls"], "turns": True, "change": "version", "change_ns": 4 * SECOND},
 )
 def migrated_first(patcher: Patcher) -> None:
     """Logged turns are replayed after the state migration instead of before it."""

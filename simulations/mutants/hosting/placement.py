@@ -205,7 +205,7 @@ def input_misnamed(patcher: Patcher) -> None:
     caught_by="P5",
     workload="mixed",
     faults=setups.repeated("deploy", (3000,), who="p1"),
-    world={"features": ["on-demand"], "change": "broken", "change_ns": 3 * SECOND},
+    world={"features": ["on-demand", "calls"], "change": "broken", "change_ns": 3 * SECOND},
 )
 def migrations_untried(patcher: Patcher) -> None:
     """A host gets shards although its migration raises for all their agents."""

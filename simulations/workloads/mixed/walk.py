@@ -94,7 +94,14 @@ class MixedWalk(InnerWalk):
         function, *arguments = shapes[node.how]
         return await self.end(node.path, what, lambda: ctx.step(function, *arguments, cents))
 
+    async def _call(self, node: Node, given: str) -> object:
+        if "calls" not in self._mixed.options.features:
+            return await self._step(node._replace(form="once", how="method"), given)
+        return await super()._call(node, given)
+
     async def _bill(self, node: Node, given: str) -> object:
+        if "calls" not in self._mixed.options.features:
+            return await self._call(node, given)
         what = self._named(node)
         cashier = self._mixed.request(what)[0]
         return await self.end(node.path, what, lambda: self._ctx.call(cashier, Bill(what), timeout=None))
