@@ -1,10 +1,11 @@
 """Refuses a joining worker that has renamed a kind, whose agents would then start empty. No I/O.
 
-A worker renames a kind if it brings one that the cluster has never had, in place of one whose agents have handled a
-message. So restarts, reverted deploys and the workers of a new cluster pass. "In place of" means one of these:
+A worker renames a kind if it brings one that the cluster has never had, in place of one that was used: an agent of it
+has got a message, or has run `on_start`. So restarts, reverted deploys and the workers of a new cluster pass. "In place
+of" means one of these:
 
 * `renamed_from` says so.
-* The worker's id had the old kind, and now lacks it. A folder's program always has the same id.
+* The worker's id had the old kind, and now lacks it.
 * The worker lacks the old kind, and the new one resembles it. They share a field, and either the old kind has no host
   left, or they share most of their fields and messages. Workers often get a new id at each start, so only this tells a
   rename from a second service.

@@ -562,7 +562,7 @@ class ReachPeer(Control, frozen=True, kw_only=True, tag="reach-peer"):
 
 
 class AskUsedKinds(Control, frozen=True, kw_only=True, tag="ask-used-kinds"):
-    """Asks a participant which kinds of its agents have got a message, because a newcomer may have renamed one."""
+    """Asks a participant which kinds of its agents have done anything, because a newcomer may have renamed one."""
 
     request: int
 

@@ -30,6 +30,18 @@ class LastProgram(msgspec.Struct, frozen=True, kw_only=True):
     """Kind -> whether it has a history. Kinds that redact theirs are missing, since only their code can do that."""
     allow_lost_input: bool = False
     """Recorded only in folder mode."""
+    used_kinds: tuple[str, ...] | None = None
+    """In folder mode: the kinds whose agents may have done anything, under this program or an earlier one."""
+
+    @property
+    def kinds(self) -> frozenset[str]:
+        """The kinds that it hosts or has named agents of."""
+        return frozenset({*self.hosts, *(agent.partition("/")[0] for agent in self.here)})
+
+    @property
+    def used(self) -> frozenset[str]:
+        """`used_kinds`, or all kinds if they were not recorded."""
+        return self.kinds if self.used_kinds is None else frozenset(self.used_kinds)
 
 
 def read_last_program(folder: Path) -> LastProgram | None:

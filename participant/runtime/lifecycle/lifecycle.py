@@ -281,6 +281,8 @@ class Lifecycle:
             if leave and not self._signalled:
                 await self._shut_down_gracefully(driver)
             await driver.input.finish()
+            if leave and self._open_folder is not None:
+                await self._open_folder.stopped(driver)
         finally:
             await self._release()
 

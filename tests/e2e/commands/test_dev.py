@@ -13,7 +13,8 @@ import pytest
 
 from cleancut import CallFailed, Client, ConfigError, Say
 from cleancut.dev_worker import participant_for
-from tests.support.accounts import Account
+from coordinator.cli.exits import Exit
+from coordinator.cli.root import run
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
@@ -119,8 +120,8 @@ async def test_edits_fix_failed_messages_and_the_debugger_delays_a_reload(termin
         os.killpg(terminal.process.pid, 0)
 
 
-@pytest.mark.parametrize("terminal", [("--strict", "2")], indirect=True)
-async def test_the_checks_of_the_given_level_apply(terminal):
+@pytest.mark.parametrize("terminal", [(), ("--strict", "3")], indirect=True)
+async def test_the_checks_apply(terminal):
     await terminal.shows("SyntaxError.*waiting for an edit")
     terminal.save(FIXED.replace("self.orders += 1", "self.order = 1"))
     await terminal.shows("ready:")
@@ -129,9 +130,32 @@ async def test_the_checks_of_the_given_level_apply(terminal):
             await client.call("till/1", Say("tea"))
 
 
-def test_an_unknown_level_is_refused(tmp_path):
-    with pytest.raises(ConfigError, match="strict"):
-        participant_for([Account], str(tmp_path), "", strict=99)
+@pytest.mark.parametrize("value", ["0", "1", "2", "4", "yes please"])
+def test_another_value_of_strict_is_refused_with_the_upgrade_step(value, capsys):
+    assert run(["dev", "shop:agents", "--strict", value]) == Exit.USAGE
+    assert "repeatable" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("terminal", [("--new-kind", "register")], indirect=True)
+async def test_an_edit_replaces_a_used_kind_only_with_a_declared_one(terminal):
+    await terminal.shows("SyntaxError.*waiting for an edit")
+    terminal.save(FIXED)
+    await terminal.shows("ready:")
+    async with Client(folder=terminal.folder) as client:
+        assert await client.call("till/1", Say("tea")) == 1
+        terminal.save(FIXED.replace('kind="till"', 'kind="counter"'))
+        await terminal.shows("cleancut dev --new-kind.*renamed-kind.*waiting for an edit")
+        terminal.save(FIXED.replace('kind="till"', 'kind="register"'))
+        await terminal.shows("renamed-kind.*ready:")
+        assert await client.call("register/1", Say("tea")) == 1
+
+
+async def test_an_edit_replaces_an_unused_kind(terminal):
+    await terminal.shows("SyntaxError.*waiting for an edit")
+    terminal.save(FIXED)
+    await terminal.shows("ready:")
+    terminal.save(FIXED.replace('kind="till"', 'kind="register"'))
+    await terminal.shows("ready:.*ready:")
 
 
 @pytest.mark.parametrize(("app", "reason"), [([], "holds no agents"), (["Till"], "'Till' is not an agent")])

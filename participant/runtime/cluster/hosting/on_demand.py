@@ -7,6 +7,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from participant.agents.agent import Agent
 from participant.agents.hosting.host import START_TYPE
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.runtime.base.part import Part
@@ -27,8 +28,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant")
 
 
-def _has_got_message(host: AgentHost) -> bool:
-    """Whether a named agent has got more than the message that starts it, which is its first turn."""
+def _is_used(host: AgentHost) -> bool:
+    """Whether an agent may have done anything. A named one exists from the start, which is its first turn."""
+    if host.on_demand or type(host.agent).on_start is not Agent.on_start:
+        return True
     return host.turns + len(host.unhandled()) + len(host.dead_letters) > 1
 
 
@@ -98,9 +101,9 @@ class OnDemand(Part):
         return not (is_starting or host.forgotten)
 
     def used_kinds(self) -> tuple[str, ...]:
-        """Return the kinds of the agents here, except named ones that this process has only started."""
+        """Return the kinds of the agents here, except named ones that have done nothing in this process."""
         asleep = self._sleepers.asleep
-        awake = (host.id for host in self._core.roster.hosts if host.on_demand or _has_got_message(host))
+        awake = (host.id for host in self._core.roster.hosts if _is_used(host))
         agents = chain(awake, asleep.recent, (record.id for record in asleep.filed.samples()))
         return tuple(sorted({agent.partition("/")[0] for agent in agents}))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -10,11 +11,13 @@ from msgspec.structs import replace
 from participant.agents.persistence.history import redactor_of
 from participant.runtime.lifecycle.folder_mode.start_checks import check_folder
 from protocol.errors import ConfigError
-from protocol.restore.last_program import LastProgram, write_last_program
+from protocol.restore.last_program import LastProgram, read_last_program, write_last_program
 from protocol.system.folder import COORDINATOR_NAME, STORE_NAME, FolderLock, how_to_grow, initialize_folder
 from protocol.system.fsync import sync
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from participant.config import ParticipantConfig
     from participant.runtime.lifecycle.folder_mode.settings import NamedFolder
     from participant.runtime.shared.program import Program
@@ -46,8 +49,11 @@ async def lock(folder: NamedFolder) -> FolderLock:
     raise FolderInUse("folder", f"{folder.path} is in use by {wanted.holder}: stop it first; {advice}. {_WEB_WORKERS}")
 
 
-def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> None:
+def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> frozenset[str]:
     """Create the files of a single-process program. Safe to repeat after a crash. Blocks.
+
+    Returns:
+        The kinds that earlier programs may have used.
 
     Raises:
         ConfigError: The folder is not this program's.
@@ -72,7 +78,19 @@ def set_up(folder: NamedFolder, config: ParticipantConfig, program: Program) -> 
     for name in (STORE_NAME, COORDINATOR_NAME):
         (path / name).mkdir(mode=0o700, exist_ok=True)
     sync(path)
-    write_last_program(path, replace(current, allow_lost_input=config.allow_lost_input))
+    used = (read_last_program(path) or current).used if described else frozenset()
+    # A crash records nothing, so all of the program's kinds count as used until it stops.
+    write_last_program(
+        path, replace(current, allow_lost_input=config.allow_lost_input, used_kinds=tuple(sorted(used | current.kinds)))
+    )
+    return used
+
+
+def record_used_kinds(path: Path, kinds: frozenset[str]) -> None:
+    """Record which kinds were really used, so that the next program may replace the others. Blocks."""
+    if (last := read_last_program(path)) is not None:
+        with suppress(OSError):  # all kinds then count as used
+            write_last_program(path, replace(last, used_kinds=tuple(sorted(kinds))))
 
 
 def describe_program(program: Program, participant: str) -> LastProgram:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from participant.hidden import require_package
 from participant.machine.events import EpochWanted
 from participant.runtime.base.plain_log import DATA_LOCATIONS
-from participant.runtime.lifecycle.folder_mode.claim import FolderInUse, lock, set_up
+from participant.runtime.lifecycle.folder_mode.claim import FolderInUse, lock, record_used_kinds, set_up
 from participant.runtime.network.connection.local import LocalControl
 from participant.runtime.network.transports.memory import MemoryHub, MemoryTransport
 from protocol.errors import ConfigError, SnapshotError
@@ -52,6 +52,8 @@ class OpenFolder:
         self._exclusive = folder.alone or not named
         self._opened = AsyncExitStack()
         self._coordinator: RunningFolder | None = None
+        self._used_before: frozenset[str] = frozenset()
+        self._first_incarnation = 0
 
     async def open(self, config: ParticipantConfig, program: Program, given_up: Callable[[], bool]) -> None:
         """Take the folder. Call `close` after an error, too.
@@ -79,7 +81,7 @@ class OpenFolder:
             if self._exclusive:
                 self._opened.callback((await lock(folder)).release)
             if folder.alone:
-                await asyncio.to_thread(set_up, folder, config, program)
+                self._used_before = await asyncio.to_thread(set_up, folder, config, program)
                 require_package("coordinator", "certificate_expiry")
                 coordinator = await import_quickly(_COORDINATOR).start(folder.path, config.durability, self._port)
                 self._opened.push_async_callback(coordinator.close)
@@ -114,6 +116,7 @@ class OpenFolder:
             with driver.events.buffering():
                 await _wait_for_agents(driver)
             driver.lifetime.check()
+        self._first_incarnation = driver.machine.incarnation
 
     async def leave(self, driver: Driver, seconds: float) -> None:
         """Take a final epoch in folder mode, so that changed code can resume from it."""
@@ -123,6 +126,15 @@ class OpenFolder:
             await driver.departure.hand_over(seconds=seconds, drain=False)
         except TimeoutError:
             log.warning("%s has no final epoch; the next start will run crash recovery", self._folder.path)
+
+    async def stopped(self, driver: Driver) -> None:
+        """Record the kinds in use, once the agents get no more input."""
+        if self._coordinator is None or driver.lifetime.failure is not None:
+            return
+        # A rollback loads the agents again, so they no longer know what they have done in this process.
+        if driver.machine.incarnation == self._first_incarnation:
+            used = self._used_before.union(driver.on_demand.used_kinds())
+            await asyncio.to_thread(record_used_kinds, self._folder.path, used)
 
     async def close(self) -> None:
         """End the coordinator, then free the folder."""

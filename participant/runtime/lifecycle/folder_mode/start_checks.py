@@ -58,8 +58,9 @@ def _refuse_renamed_kind(folder: Path, config: ParticipantConfig, program: LastP
     last = read_last_program(folder)
     if last is None:
         return
-    removed = _kinds(last) - _kinds(program)
-    added = _kinds(program).difference(_kinds(last), config.new_kinds)
+    # The rule of `coordinator.leader.renamed_kinds`, for a program that always has the same id.
+    removed = (last.kinds & last.used) - program.kinds
+    added = program.kinds.difference(last.kinds, last.used, config.new_kinds)
     if removed and added:
         raise ConfigError(
             "folder",
@@ -68,7 +69,3 @@ def _refuse_renamed_kind(folder: Path, config: ParticipantConfig, program: LastP
                 f"agents would start empty. {RENAMED_KIND_REMEDY}"
             ),
         )
-
-
-def _kinds(program: LastProgram) -> set[str]:
-    return {*program.hosts, *(agent.partition("/")[0] for agent in program.here)}

@@ -1,8 +1,10 @@
-"""A worker whose kind looks like another's joins a cluster until that other kind has got a message."""
+"""A worker whose kind looks like another's starts until that other kind has been used."""
+
+from functools import partial
 
 import pytest
 
-from cleancut import Agent, Say, handler, value
+from cleancut import Agent, ConfigError, Participant, Say, handler, value
 from tests.support.clusters.operator_world import shop
 
 REFUSAL = "the new kind courier seems to replace buyer"
@@ -37,7 +39,6 @@ class Stock(Agent, kind="stock"):
 
 FIRST_WORKERS = {
     "named": lambda site: site.join("first", Buyer("main"), Stock("main")),
-    "named, with on_start": lambda site: site.join("first", GreetingBuyer("main"), Stock("main")),
     "on demand": lambda site: site.join("first", hosts=[Buyer, Stock]),
 }
 
@@ -61,6 +62,12 @@ async def test_a_lookalike_of_a_used_kind_needs_a_declaration(first_worker, tmp_
         assert await second.call("courier/main", Say("tea")) == 1
 
 
+async def test_a_kind_that_has_run_on_start_counts(tmp_path):
+    async with shop(tmp_path) as site:
+        await site.join("first", GreetingBuyer("main"))
+        assert REFUSAL in await site.refusal_of("second", Courier("main"))
+
+
 async def test_a_kind_that_an_earlier_process_has_used_counts(tmp_path):
     async with shop(tmp_path) as site:
         first = await site.join("first", Buyer("main"))
@@ -78,3 +85,45 @@ async def test_a_second_service_joins_while_the_first_is_stopped(tmp_path):
         await first.leave()
         second = await site.join("second", hosts=[Stock])
         assert await second.call("stock/main", Say("tea")) == 1
+
+
+PROGRAMS = {
+    "named": lambda cls, **settings: Participant(cls("main"), Stock("main"), **settings),
+    "on demand": lambda cls, **settings: Participant(hosts=[cls, Stock], **settings),
+}
+
+
+@pytest.fixture(params=PROGRAMS)
+def program(request, tmp_path):
+    return partial(PROGRAMS[request.param], folder=tmp_path)
+
+
+async def test_a_folder_accepts_the_replacement_of_an_unused_kind(program):
+    for count in (1, 2):
+        async with program(Buyer) as old:
+            assert await old.call("stock/main", Say("tea")) == count
+    async with program(Courier) as new:
+        assert await new.call("courier/main", Say("tea")) == 1
+        assert await new.call("stock/main", Say("tea")) == 3
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_a_folder_remembers_a_used_kind_through_an_idle_run(program, crashes):
+    async with program(Buyer) as old:
+        await old.call("buyer/main", Say("tea"))
+        if crashes:
+            await old.abort()
+    async with program(Buyer):
+        pass
+    with pytest.raises(ConfigError, match=r"had the kind buyer\. This one has courier instead"):
+        async with program(Courier):
+            pass
+
+
+async def test_a_folder_accepts_a_reverted_replacement(program):
+    async with program(Buyer) as old:
+        await old.call("buyer/main", Say("tea"))
+    async with program(Courier, new_kinds=["courier"]) as new:
+        await new.call("courier/main", Say("tea"))
+    async with program(Buyer) as reverted:
+        assert await reverted.call("buyer/main", Say("tea")) == 2
