@@ -16,6 +16,7 @@ from protocol.offline.usage import measure_usage
 from protocol.offline.verify import verify_all
 from protocol.storage import MemoryStore, clusters_in, connect
 from protocol.storage.listing import list_sizes
+from protocol.system.folder import ORIGINAL_NAME
 from tests.stores.crashes import cleancut, publish
 from tests.stores.shelves import BOOK_BYTES, CLUSTER, HARMS, Book, Shelf, contents, damage, new_in
 from tests.support.waiting import until
@@ -62,7 +63,7 @@ def test_damage_is_reported_is_not_copied_and_is_fixed_from_a_backup(
 
 @pytest.fixture(scope="module")
 def crashed(tmp_path_factory):
-    """The folder of a program, as it was after an epoch for each of three books."""
+    """The folder of a program, as it was after an epoch for each of three books. Nothing marks it as a copy."""
     folder = tmp_path_factory.mktemp("crashed") / "shop"
 
     async def work():
@@ -73,7 +74,9 @@ def crashed(tmp_path_factory):
                 await participant.ingest("shelf/a", Book(number))
                 await participant.wait_idle()
                 await publish(folder)
-            return shutil.copytree(folder, folder.with_name("copy"), ignore=shutil.ignore_patterns("*.sock"))
+            return shutil.copytree(
+                folder, folder.with_name("copy"), ignore=shutil.ignore_patterns("*.sock", ORIGINAL_NAME)
+            )
 
     return asyncio.run(work())
 

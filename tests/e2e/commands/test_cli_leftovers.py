@@ -29,7 +29,7 @@ class Account(Agent, kind="account"):
             await ctx.step(pay)
 
 async def main() -> None:
-    async with Participant(hosts=[Account], folder="data", strict=2) as participant:
+    async with Participant(hosts=[Account], folder="data") as participant:
         team = participant.client
         await team.call("account/ann", Say("renew"), token="renew", labels={"tenant": "north"})
         await team.ingest("account/bob", Say("pay"), token="pay")
@@ -54,7 +54,7 @@ async def purchase(ctx: WorkflowContext) -> None:
     await ctx.ask("Approve?")
 
 async def main() -> None:
-    async with Participant(hosts=[Desk, purchase], folder="data", strict=2) as participant:
+    async with Participant(hosts=[Desk, purchase], folder="data") as participant:
         await participant.client.ingest("desk/1", Say("go"), token="job")
         await participant.client.start(purchase, "1")
         print("ready", flush=True)

@@ -35,7 +35,7 @@ class Project:
 
     def follow_readme(self, *options):
         assert run(["new", str(self.folder), *options]) == 0
-        (line,) = re.findall(r"cleancut (dev \S+ --strict 3)", (self.folder / "README.md").read_text())
+        (line,) = re.findall(r"cleancut (dev [\w.]+:\w+)", (self.folder / "README.md").read_text())
         self.start(sys.executable, "web.py")
         return self.start(*CLEANCUT, *line.split(), "--no-open", "--port", "0")
 

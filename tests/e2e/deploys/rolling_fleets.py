@@ -42,8 +42,8 @@ class Fleet:
         self._spawn(name, code, rolling_shop.__file__, "work", json.dumps(self.settings | settings), ready=ready)
 
     def stop_all(self, killed=()):
-        """Stop the workers, and then the coordinators."""
-        for name in reversed(self.names):
+        """Stop the workers, and then the coordinators. A graceful stop needs its peers, so it precedes a kill."""
+        for name in sorted(self.names, key=lambda name: (name in COORDINATORS, name in killed)):
             if name in killed:
                 self.running[name].kill()
                 self.running[name].wait()

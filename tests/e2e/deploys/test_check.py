@@ -242,9 +242,9 @@ def test_check_fully_covers_a_gracefully_stopped_cluster(shop):
     shop.check(some("", "last-step"), "--dir", shop.folder)
 
 
-def test_check_knows_that_a_cluster_is_strict(shop):
+def test_check_finds_a_renamed_message_field_in_a_cluster(shop):
     with closing(cluster_of(shop)) as cluster:
-        shop.start("ends", "strict=1")
+        shop.start("ends")
         cluster.end("c1")
     shop.check({"": FITS, "message-field": (1, "looks like a rename")}, "--dir", shop.folder)
 

@@ -45,7 +45,7 @@ async def job(ctx: WorkflowContext) -> None:
 hosts = [job]
 
 async def main() -> None:
-    async with Participant(hosts=hosts, folder="data", strict=True) as participant:
+    async with Participant(hosts=hosts, folder="data") as participant:
         team = participant.client
         run = await team.start(job, "7")
         while not reached:
@@ -142,7 +142,7 @@ async def order(ctx: WorkflowContext) -> None:
         await ctx.step(act, f"paid {cents}", name="pay", intent=cents)
 
 async def main(verb: str, text: str) -> None:
-    async with Participant(hosts=[order], folder="data", strict=True) as participant:
+    async with Participant(hosts=[order], folder="data") as participant:
         run = await participant.client.start(order, "7")
         while not participant.parked and not (status := await run.status()).finished:
             for question in status.questions:

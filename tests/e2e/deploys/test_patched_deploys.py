@@ -25,7 +25,7 @@ class Order(Agent, kind="order"):
         await ctx.step(pay, f"freight-{say.text}")
 
 async def main(ending, *orders):
-    async with Participant(hosts=[Order], folder="data", idle_after=0.1, strict=True) as shop:
+    async with Participant(hosts=[Order], folder="data", idle_after=0.1) as shop:
         for order in orders:
             await shop.client.ingest(f"order/{order}", Say(order), token=order)
         await until(lambda: len(shop.questions()) == len(orders))

@@ -27,7 +27,7 @@ async def purchase(ctx: WorkflowContext, name: str) -> str:
 
 
 async def main() -> None:
-    async with Participant(hosts=[purchase], folder=FOLDER, strict=3) as worker:
+    async with Participant(hosts=[purchase], folder=FOLDER) as worker:
         for name in NAMES:
             await worker.client.start(purchase, name, name)
         while len(await worker.client.questions()) < len(NAMES):  # noqa: ASYNC110 - there is no event for this

@@ -33,7 +33,7 @@ async def payroll(ctx: WorkflowContext) -> None:
 
 
 async def main() -> None:
-    async with Participant(hosts=[payroll], folder=FOLDER, strict=3) as worker:
+    async with Participant(hosts=[payroll], folder=FOLDER) as worker:
         await worker.client.start(payroll, "may")
         print("ready", flush=True)
         await asyncio.Event().wait()

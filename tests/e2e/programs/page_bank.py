@@ -45,7 +45,7 @@ money = Quantity({Account: "balance"}, {Deposit: lambda deposit: deposit.amount}
 
 
 async def main(folder):
-    async with Participant(hosts=[Account], folder=folder, quantities={"money": money}, strict=2) as participant:
+    async with Participant(hosts=[Account], folder=folder, quantities={"money": money}) as participant:
         await participant.call("account/ann", Deposit(LARGE))
         print("ready", flush=True)
         await participant.run()

@@ -58,7 +58,7 @@ async def main(folder):
     service.send_mail = send_mail
     service.create_table()
     scans = ["a coffee stain"] * 3 + [f"acme invoice {number}: 500 cents" for number in range(11)]
-    async with Participant(hosts=[*service.hosts, trip, weekend], folder=folder, strict=True, idle_after=1) as worker:
+    async with Participant(hosts=[*service.hosts, trip, weekend], folder=folder, idle_after=1) as worker:
         await worker.client.start(service.batch, "may", scans, labels={"tenant": "north"})
         await worker.client.start(trip, "ann")
         await worker.client.start(weekend, "bob")

@@ -58,7 +58,7 @@ async def delivery(ctx: WorkflowContext) -> None:
 
 
 async def main(folder):
-    async with Participant(hosts=[Order, delivery], folder=folder, strict=2) as participant:
+    async with Participant(hosts=[Order, delivery], folder=folder) as participant:
         for number in range(60):
             note = NOTES[number] if number < len(NOTES) else "plain"
             await participant.call(f"order/{number:02}", Place(Decimal(number) - Decimal("0.50"), note))

@@ -62,7 +62,7 @@ class Member(Agent, kind="member"):
 
 
 async def main(folder):
-    async with Participant(hosts=[Member, refund, recall], folder=folder, strict=2) as participant:
+    async with Participant(hosts=[Member, refund, recall], folder=folder) as participant:
         await participant.call("member/gus", AskRefunds(["gus-1"]), token="gus-one")
         await participant.call("member/gus", AskRefunds(["gus-2", "gus-3"]), token="gus-two")
         await participant.call("member/gus", Renew(), token="gus-renews")

@@ -88,7 +88,7 @@ class Subscription(Agent, kind="subscription"):
 
 
 async def main(folder):
-    async with Participant(hosts=[Subscription], folder=folder, idle_after=1, strict=2) as participant:
+    async with Participant(hosts=[Subscription], folder=folder, idle_after=1) as participant:
         for number in range(60):
             await participant.call(f"subscription/c{number:02}", Subscribe("Rome", owed=700 * (number % 20 == 0)))
         print("ready", flush=True)

@@ -46,7 +46,7 @@ class Counter(Agent, kind="counter", serializer="cloudpickle"):
         return [counted.count for counted in objects]
 
 async def main() -> None:
-    async with Participant(Counter("main"), folder="data", strict=3, allow_cloudpickle=True) as host:
+    async with Participant(Counter("main"), folder="data", allow_cloudpickle=True) as host:
         print(set(await host.client.call("counter/main", Say("count"), timeout=60)), flush=True)
         if sys.argv[1] == "crash":
             os._exit(0)

@@ -10,7 +10,7 @@ import pytest
 from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 from tests.support.programs.cleanup_program import EFFECTS, ORDERS, STAGES, booked
 
-SETTINGS = {"logged": {"strict": True}, "sleeping": {"idle_after": 0.05}, "rollback": {"durability": "epoch"}}
+SETTINGS = {"logged": {}, "sleeping": {"idle_after": 0.05}, "rollback": {"durability": "epoch"}}
 
 
 @pytest.mark.thorough(but=["kill-logged"])

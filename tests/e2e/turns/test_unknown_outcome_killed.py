@@ -1,4 +1,4 @@
-"""At level 3, a caught lost answer is repeated through ``kill -9``, and no call then passes the payment."""
+"""A caught lost answer is repeated through ``kill -9``, and no call then passes the payment."""
 
 import signal
 import subprocess

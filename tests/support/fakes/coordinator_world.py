@@ -226,6 +226,7 @@ class FakeParticipant:
     refusals: list[ReportRefused] = field(default_factory=list)
     left: bool = False
     kinds: tuple[str, ...] = ()
+    new_kinds: tuple[str, ...] = ()
     rules: dict[str, bool] = field(default_factory=dict)
     durability: str = "epoch"
     shared_log: bool = False
@@ -283,6 +284,7 @@ class FakeParticipant:
                 session=self.session,
                 incarnation=self.entered,
                 kinds=self.kinds,
+                new_kinds=self.new_kinds,
                 rules=self.rules,
                 durability=self.durability,
                 shared_log=self.shared_log,

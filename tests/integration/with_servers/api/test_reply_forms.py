@@ -120,10 +120,10 @@ class Api:
 
 
 @asynccontextmanager
-async def serving(folder, *hosts, strict=3):
+async def serving(folder, *hosts):
     warn_once.cache_clear()
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    async with Participant(hosts=hosts or [Books, closing], folder=folder, http=address, strict=strict):
+    async with Participant(hosts=hosts or [Books, closing], folder=folder, http=address):
         keys = ClusterKeys.from_secret(read_secret(folder / "cluster.secret"))
         headers = {"Authorization": f"Bearer {keys.token('operator')}"}
         async with aiohttp.ClientSession(f"http://{address}", headers=headers) as session:
@@ -194,17 +194,11 @@ def books_with(fields):
     return Books
 
 
-async def test_a_reply_whose_class_has_changed_warns_and_is_refused_at_level_3(tmp_path, caplog):
+async def test_a_reply_whose_class_has_changed_is_refused(tmp_path):
     async with serving(tmp_path, books_with([("id", int)])) as api:
         await api.call("Ask")
 
     changed = books_with([("id", int), ("currency", str)])
-    async with serving(tmp_path, changed, strict=2) as api:
-        _, document = await api.call("Ask")
-    assert document["reply"] == {"id": 2**62}
-    assert "currency" in document["warning"]
-    assert document["warning"] in caplog.text
-
     async with serving(tmp_path, changed) as api:
         status, document = await api.call("Ask")
     assert (status, document["error"]["code"]) == (409, "untyped-reply")
@@ -218,11 +212,6 @@ async def test_a_stored_reply_shows_no_default_in_place_of_a_renamed_field(tmp_p
         await api.call("Ask")
 
     renamed = books_with([("number", int, 0)])
-    async with serving(tmp_path, renamed, strict=2) as api:
-        _, document = await api.call("Ask")
-    assert document["reply"] == {"id": 2**62}
-    assert "looks like a rename" in document["warning"]
-
     async with serving(tmp_path, renamed) as api:
         status, document = await api.call("Ask")
     assert (status, document["error"]["code"]) == (409, "untyped-reply")
@@ -239,14 +228,14 @@ def sale_with(fields):
 
 
 @pytest.mark.parametrize("through_http", [False, True])
-async def test_a_python_client_at_level_3_shows_no_default_in_place_of_a_renamed_field(tmp_path, through_http):
+async def test_a_python_client_shows_no_default_in_place_of_a_renamed_field(tmp_path, through_http):
     @asynccontextmanager
-    async def deployed(fields, strict=3):
+    async def deployed(fields):
         sale, books = sale_with(fields), books_with(fields)
         receipt = books.on_ask.__annotations__["return"]  # other tests have classes of the same name
         async with (
-            Participant(hosts=[sale, books], folder=tmp_path, strict=strict) as participant,
-            Client(folder=tmp_path, strict=strict) as remote,
+            Participant(hosts=[sale, books], folder=tmp_path) as participant,
+            Client(folder=tmp_path) as remote,
         ):
             team = remote if through_http else participant.client
             yield team, sale, partial(team.call, "books/1", Ask(), answer=receipt, token="once")
@@ -259,15 +248,13 @@ async def test_a_python_client_at_level_3_shows_no_default_in_place_of_a_renamed
             await team.workflow(sale, "1").result()
         with pytest.raises(SnapshotError, match="looks like a rename"):
             await ask()
-    async with deployed([("price", int, 0)], strict=2) as (team, sale, ask):
-        assert (await team.workflow(sale, "1").result()).price == 0
     async with deployed([("cents", int), ("fee", int, 0)]) as (team, sale, ask):
         assert (await team.workflow(sale, "1").result()).cents == 500
         assert (await ask()).cents == 2**62
 
 
-async def test_a_reply_without_json_warns_in_a_stream_too(tmp_path):
-    async with serving(tmp_path, strict=2) as api:
-        (reply,) = await api.events("AskClashing")
-    assert json.loads(reply["data"]) == {"pairs": [[1, "number"], ["1", "text"]]}
-    assert "the same in JSON" in reply["warning"]
+async def test_a_reply_without_json_is_refused_in_a_stream_too(tmp_path):
+    async with serving(tmp_path) as api:
+        (event,) = await api.events("AskClashing")
+    assert "untyped-reply" in event["data"]
+    assert "the same in JSON" in event["data"]

@@ -211,8 +211,8 @@ def test_the_preview_of_a_restore_across_a_deploy_warns_of_the_order_of_input(wo
     said(f"epoch restore {epoch} --yes")
 
 
-def test_a_strict_restore_across_a_deploy_needs_consent_to_reorder_input(workers, said):
-    (old,) = workers.start(program=DESK, strict=True)
+def test_a_restore_across_a_deploy_needs_consent_to_reorder_input(workers, said):
+    (old,) = workers.start(program=DESK)
     epoch = said("epoch trigger --json")["epoch"]
     restore = f"epoch restore {epoch}"
     with BlockingClient(database=workers.url) as team:
@@ -223,7 +223,7 @@ def test_a_strict_restore_across_a_deploy_needs_consent_to_reorder_input(workers
     said(f"{restore} --check --allow-reordering")
     said("epoch restore latest --check")
 
-    workers.start(program=DESK, strict=True)
+    workers.start(program=DESK)
     with BlockingClient(database=workers.url) as team, ExitStack() as cleanup:
         order(team, "a", "newer")
         incarnation = workers.ledger.state.next_incarnation

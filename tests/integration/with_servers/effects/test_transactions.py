@@ -119,7 +119,7 @@ async def running(body):
     async def job(ctx: WorkflowContext):
         return await body(ctx)
 
-    async with Cluster(hosts=[job], durability="turn", strict=True) as cluster:
+    async with Cluster(hosts=[job], durability="turn") as cluster:
         await cluster.idle()
         yield cluster, await cluster.client.start(job, "1")
 

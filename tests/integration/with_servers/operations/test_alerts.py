@@ -135,7 +135,7 @@ async def test_a_workflow_that_has_recovered_is_not_an_alert(fails_in, then):
             case "child":
                 await ctx.call("child/a", note)
 
-    async with Cluster(hosts=[hire, child], strict=2) as cluster:
+    async with Cluster(hosts=[hire, child]) as cluster:
         await cluster.send("hire/a", Note(""))
         await cluster.advance(1)
         assert retrying_in(cluster) == ["hire/a"]
@@ -156,7 +156,7 @@ async def test_a_failing_step_beside_a_wait_stays_an_alert():
         await ctx.step(str, 1)
         await asyncio.gather(ctx.receive(Forward), ctx.step(reach_bank, repeatable=True))
 
-    async with Cluster(hosts=[hire], strict=2) as cluster:
+    async with Cluster(hosts=[hire]) as cluster:
         await cluster.send("hire/a", Note(""))
         await cluster.advance(2)
     assert seen[:3] == [[], ["hire/a"], ["hire/a"]]

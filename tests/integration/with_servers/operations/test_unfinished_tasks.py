@@ -93,7 +93,7 @@ async def test_the_task_that_has_stopped_an_agent_is_open_and_those_behind_it_sa
         assert (await rows(folder, "running")).keys() == {"behind"}
 
     folder = tmp_path / "data"
-    async with Participant(hosts=[Tenant, Desk, Vault], folder=folder, strict=2) as program:
+    async with Participant(hosts=[Tenant, Desk, Vault], folder=folder) as program:
         await command(folder, "policy set --kind manual")
         await program.ingest(agent, Go(how), token="cause")
         await program.ingest(agent, Go(), token="behind")

@@ -79,7 +79,7 @@ async def test_a_restore_that_lacks_input_is_refused_until_the_loss_is_allowed(t
         await cleancut("epoch restore start --yes", Exit.REFUSED)
         await cleancut("epoch restore latest --check")
 
-    async with Participant(Counter("a"), folder=tmp_path, input_log_bytes_max=1 << 20, strict=True) as team:
+    async with Participant(Counter("a"), folder=tmp_path, input_log_bytes_max=1 << 20) as team:
         await cleancut("epoch trigger --name before")
         for _ in range(12):
             await team.call("counter/a", Say(os.urandom(40_000).hex()))
@@ -143,7 +143,7 @@ async def test_a_kind_with_an_agent_is_not_retired(tmp_path, caplog):
 @pytest.mark.parametrize("lost_by", ["stop", "failed turn"])
 async def test_a_change_outside_a_turn_is_reported(tmp_path, caplog, lost_by):
     agent = Wrapper("a")
-    async with Participant(agent, folder=tmp_path, strict=lost_by == "failed turn") as team:
+    async with Participant(agent, folder=tmp_path) as team:
         for text in ("pay", "fail", "pay"):
             with suppress(Rejected):
                 await team.call(agent.id, Say(text))

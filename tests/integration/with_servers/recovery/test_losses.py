@@ -320,10 +320,9 @@ async def test_each_restore_of_an_older_epoch_names_all_calls_since_then_once(tm
             undone.append(f"new-{number}")
 
 
-@pytest.mark.parametrize("strict", [True, False])
-async def test_a_reordering_restore_is_refused_under_strict_while_no_worker_runs(tmp_path, capsys, strict):
+async def test_a_reordering_restore_is_refused_while_no_worker_runs(tmp_path, capsys):
     async with shop(tmp_path, **POLICY) as world:
-        rig = Rig(world, capsys, strict=strict)
+        rig = Rig(world, capsys)
         await rig.start()
         await rig.epoch()
         older = (await rig.made.get("/v1/epochs/latest"))["epoch"]
@@ -331,6 +330,6 @@ async def test_a_reordering_restore_is_refused_under_strict_while_no_worker_runs
         await rig.host.leave()
 
         _, plan = await world.call("POST", f"/v1/epochs/{older}/check", {})
-        assert bool(plan["late_input"]) == strict
+        assert plan["late_input"]
         _, answer = await world.call("POST", f"/v1/epochs/{older}/restore", {})
-        assert ("input-reordered" in str(answer)) == strict
+        assert "input-reordered" in str(answer)

@@ -1245,7 +1245,7 @@ def test_host_that_missed_a_rollback_loses_its_adopted_agents():
     world.participants["a"].disconnect("cable")
     world.participants["a"].dead = True
     world.run(until=lambda: world.ledger.state.participants["a"].state == "lost")
-    world.revive("a", agents=("other/a",))
+    world.revive("a", agents=("other/a",), new_kinds=("other",))
     world.run(1)
     world.restore(1, renames=(("worker/a", "worker/new"),))
     world.run(until=recovered(world, 3))
@@ -1402,7 +1402,7 @@ def test_a_recovery_that_waits_for_a_renamed_kind_names_the_remedy():
     lose(world, "a")
     world.run(1)
     assert "renamed" not in world.leader.machine.live(world.now).recovery()[1]
-    world.revive("a", agents=("helper/a",), kinds=())
+    world.revive("a", agents=("helper/a",), kinds=(), new_kinds=("helper",))
     world.run(2)
     said = world.leader.machine.live(world.now).recovery()[1]
     assert "a is back without the kind worker. If you have renamed it, give its class renamed_from=('worker',)" in said

@@ -483,7 +483,7 @@ def test_accepted_folder_url_formats(tmp_path, form):
     assert store.url == f"file:{tmp_path}"
     identity = ensure_format(store, "demo")
     written = (tmp_path / "demo" / "format.json").read_bytes()
-    assert written == b'{"cluster":"demo","format":7,"identity":"%b"}' % identity.encode()
+    assert written == b'{"cluster":"demo","format":8,"identity":"%b"}' % identity.encode()
 
 
 def test_each_store_is_made_with_an_identity_and_keeps_it(tmp_path):
@@ -562,7 +562,7 @@ def test_reading_touches_nothing_and_says_which_clusters_there_are(tmp_path):
     ("found", "error", "says"),
     [
         (b'{"cluster":"demo","format":2}', ConfigError, "layout version 2, which does not match the rest"),
-        (b'{"cluster":"demo","format":8}', ConfigError, "has format 8, and this version of Cleancut reads up to 7"),
+        (b'{"cluster":"demo","format":9}', ConfigError, "has format 9, and this version of Cleancut reads up to 8"),
         (b'{"cluster":"other","format":1}', ConfigError, "belongs to cluster 'other', not to 'demo': check"),
         (b"{}", ObjectCorrupt, "not a valid store format file"),
         (b"\xff", ObjectCorrupt, "not a valid store format file"),

@@ -1,4 +1,4 @@
-"""Strict participants of a cluster with coordinators, which have no disk of their own."""
+"""Participants of a cluster with coordinators, which have no disk of their own."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from tests.support.programs.troubled_worker import Crash, Desk
 from tests.support.waiting import until
 
 async def main():
-    async with Participant(Desk("main"), id="p1", durability="turn", strict=True, **json.loads(sys.argv[1])) as team:
+    async with Participant(Desk("main"), id="p1", durability="turn", **json.loads(sys.argv[1])) as team:
         await team.wait_member()
         await team.ingest("desk/main", Crash(sys.argv[2], False), token="poison")
         print((await until(lambda: team.dead_letters))[0].reason)
@@ -29,7 +29,7 @@ asyncio.run(main())
 
 async def test_input_without_a_log_is_refused(tmp_path):
     async with shop(tmp_path) as site:
-        team = await site.join("p1", Counter("main"), local=None, strict=True)
+        team = await site.join("p1", Counter("main"), local=None)
         with pytest.raises(Refused, match="set local="):
             await team.ingest("counter/main", Add())
 
