@@ -401,8 +401,8 @@ class WholeCell(Cell):
         if self.stored is not MISSING and not isinstance(self.stored, Unsavable):
             self.call_restore(self.stored)
 
-    def call_restore(self, stored: Any, *, own: bool = False) -> None:  # noqa: ANN401 - a committed form
-        """Call the agent's `restore` and verify the result. `own` means that this is the rollback of a failed turn.
+    def call_restore(self, stored: Any) -> None:  # noqa: ANN401 - a committed form
+        """Call the agent's `restore` and verify the result.
 
         Raises:
             RecoveryError: `restore` ignored some state, a loss that the next epoch would make permanent.
@@ -414,13 +414,11 @@ class WholeCell(Cell):
         self.baseline = hash(captured)
         after = self._plain_state(captured)
         state = self.form.load(stored)  # `restore` may have modified the first copy
-        lost, other = _unrestored(before, state, after)
-        hint = "returned by its capture(); set it in restore(), or omit it from capture()"
-        if lost and not own:
-            raise RecoveryError(f"agent {self.state.agent_id}: its restore() does not restore {lost} {hint}")
-        if lost or other:
-            unrestored = " and ".join(filter(None, (lost, other)))
-            mistake = f"agent {self.state.agent_id}: its restore() does not restore {unrestored} {hint}"
+        if unrestored := _unrestored(before, state, after):
+            mistake = (
+                f"agent {self.state.agent_id}: its restore() does not restore {unrestored} returned by its capture(); "
+                "set it in restore(), or omit it from capture()"
+            )
             raise RecoveryError(checks.PARTIAL_RESTORE.describe(mistake))
 
     def _try_capture(self) -> Any:  # noqa: ANN401 - a committed form
@@ -447,7 +445,7 @@ class WholeCell(Cell):
         self.touched = False
         if isinstance(self.stored, Unsavable):
             raise self.stored
-        self.call_restore(self.stored, own=True)
+        self.call_restore(self.stored)
         self.enum_error = self.enum_error_before_turn
 
     def stored_at(self, generation: int) -> Any:  # noqa: ANN401 - a committed form
@@ -468,19 +466,14 @@ class WholeCell(Cell):
         self.note(None, RELEASED)
 
 
-def _unrestored(before: Any, given: Any, after: Any) -> tuple[str, str]:  # noqa: ANN401 - any values
-    """Describe what `restore` ignored, as (parts that are certainly lost, parts that may be mere metadata).
-
-    A capture may include metadata such as a host name or a code version. That differs between processes, but unlike
-    unrestored state it is never empty.
-    """
+def _unrestored(before: Any, given: Any, after: Any) -> str:  # noqa: ANN401 - any values
+    """Name the parts that `restore` has ignored, or return ""."""
     if not (isinstance(before, dict) and isinstance(given, dict) and isinstance(after, dict)):
-        return ("the state" if _is_unrestored(before, given, after) else ""), ""
+        return "the state" if _is_unrestored(before, given, after) else ""
     ignored = [
         key for key in given if key in before and key in after and _is_unrestored(before[key], given[key], after[key])
     ]
-    lost = ignored if len(ignored) == len(given) else [key for key in ignored if not before[key]]
-    return " and ".join(map(repr, lost)), " and ".join(repr(key) for key in ignored if key not in lost)
+    return " and ".join(map(repr, ignored))
 
 
 def _is_unrestored(before: Any, given: Any, after: Any) -> bool:  # noqa: ANN401 - any values

@@ -160,7 +160,7 @@ def _write(cell: Any, key: bytes, data: bytes | None) -> Callable[[], object]:
     if data is None:
         return partial(cell.pop, decoded_key, None) if key else partial(cell.state.touched.append, _Unset(cell))
     if isinstance(cell, WholeCell):
-        return partial(cell.call_restore, data, own=True)
+        return partial(cell.call_restore, data)
     if isinstance(cell, LongCell) and cell.whole:
         return partial(cell.set, cell.form.load(data))
     if isinstance(cell, LongCell) or getattr(cell, "form", None) is None:

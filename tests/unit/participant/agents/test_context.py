@@ -31,6 +31,10 @@ class Sender(Agent, kind="sender"):
     def on_do(self, ctx: Context, do: Do) -> None:
         self.action(ctx)
 
+    @handler
+    def on_out(self, ctx: Context, out: Out) -> None:
+        """A timer needs a handler."""
+
 
 def sender(action):
     agent = Sender("main")

@@ -138,7 +138,7 @@ def test_read_only_turn_logs_no_change_and_an_append_logs_only_the_addition():
     assert len(payload) < len(first.changes[0][1]) / 10
 
 
-def test_an_agent_with_custom_state_is_captured_once_a_turn():
+def test_an_agent_with_custom_state_is_captured_twice_a_turn():
     world = World()
     host = world.hosts["whole/w"]  # type: ignore[index]
     captures = []
@@ -147,7 +147,7 @@ def test_an_agent_with_custom_state_is_captured_once_a_turn():
     for text in "abc":
         world.arrive("whole/w", (("say", text, 0),))
         world.run("whole/w")
-    assert len(captures) == 4, "once before the first turn, and once at the end of each"
+    assert len(captures) == 2 * len("abc"), "before each turn, to find an outside change, and at its end"
     world.flush()
     again = World(logged=False)
     replayed(world, again)

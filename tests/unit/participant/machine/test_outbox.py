@@ -225,7 +225,7 @@ def test_a_rejected_batch_is_halved_until_only_its_bad_outputs_are_set_aside(bad
         batch = batch_of(effects)
     assert taken == [number for number in range(1, 257) if number not in bad]
     assert [int.from_bytes(effect.output.id, "big") for effect in aside] == sorted(bad)
-    assert all(effect.must_be_kept and effect.reason == "too large" for effect in aside)
+    assert all(effect.reason == "too large" for effect in aside)
     assert box.waiting_bytes == 0
     assert box.statistics()["failures"] == 0
 

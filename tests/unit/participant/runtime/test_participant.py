@@ -112,12 +112,10 @@ def test_each_setting_reaches_the_configuration() -> None:
         "expire_keys": True,
         "keep_tokens": 60,
         "max_steps": 13,
-        "strict": True,
-        "strict_await": True,
         "new_kinds": ["wallet"],
         "log": "postgresql://db:5432/shop",
     }
-    assert {*given, "secret", "database"} == set(SETTINGS)
+    assert {*given, "secret", "database", "strict"} == set(SETTINGS), "strict has only one value"
     assert all(value != SETTINGS[name].default for name, value in given.items()), "else nothing is shown"
     config = Participant(**given).config
     assert {name: getattr(config, name) for name in given} == given

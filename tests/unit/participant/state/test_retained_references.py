@@ -1,4 +1,4 @@
-"""A write through an object that was kept from an earlier turn is warned of, and nothing else is."""
+"""A write through an object that was kept from an earlier turn fails its turn, and nothing else does."""
 
 import dataclasses
 from collections.abc import Callable
@@ -9,6 +9,7 @@ import pydantic
 import pytest
 
 from participant import Agent, DeadLetter, handler, keyed, value
+from participant.agents.failures.policies import DeadLettered
 from tests.support.fakes.agents_world import AgentWorld
 
 
@@ -33,8 +34,8 @@ class Go:
 LONG = [f"line {number}" for number in range(5000)]
 
 
-def run(*turns: Callable[[Agent], object]) -> Agent:
-    """A new agent of a new class has these turns."""
+def run(*turns: Callable[[Agent], object]) -> tuple[Agent, list[str]]:
+    """Give a new agent of a new class these turns. Return it, and the errors of the check `kept-reference`."""
     waiting = list(turns)
 
     class Chat(Agent, kind="chat"):
@@ -58,26 +59,27 @@ def run(*turns: Callable[[Agent], object]) -> Agent:
 
         @handler
         def on_go(self, ctx, go: Go):
-            self.message = go if waiting[0] is save_message else None
+            self._message = go if waiting[0] is save_message else None
             waiting.pop(0)(self)
 
     world = AgentWorld(Chat("a"))
-    for _ in turns:
-        world.handle(Go([]))
-    return world.host.agent
+    results = [world.handle(Go([])) for _ in turns]
+    reasons = [result.reason for result in results if isinstance(result, DeadLettered)]
+    assert all("kept-reference" in reason or reason.startswith("ValueError") for reason in reasons), reasons
+    return world.host.agent, [reason for reason in reasons if "kept-reference" in reason]
 
 
 def save_message(chat):
-    chat.history = chat.message.lines
-    chat.message = None
+    chat.history = chat._message.lines
+    chat._message = None
 
 
 def keep(get):
-    return lambda chat: setattr(chat, "kept", get(chat))
+    return lambda chat: setattr(chat, "_kept", get(chat))
 
 
 def write(chat):
-    chat.kept.append("lost")
+    chat._kept.append("lost")
 
 
 def idle(chat):
@@ -98,48 +100,51 @@ def idle(chat):
         ("chats", lambda chat: chat.chats.setdefault("bob", [])),
     ],
 )
-def test_a_write_through_a_stale_reference_is_reported_once(field, get, caplog):
-    chat = run(keep(get), idle, write, write)
-    assert caplog.text.count(f"kept from self.{field} in an earlier turn") == 1
+def test_a_write_through_a_stale_reference_fails_each_time(field, get):
+    chat, errors = run(keep(get), idle, write, write)
+    assert len(errors) == 2
+    assert all(f"kept from self.{field} in an earlier turn" in error for error in errors)
     assert "lost" not in repr([getattr(chat, field), dict(chat.chats)])
 
 
-def test_a_write_to_a_stale_record_is_reported_after_many_turns(caplog):
-    run(*[lambda chat: chat.talk] * 6, keep(lambda chat: chat.talk), lambda chat: setattr(chat.kept, "lines", ["lost"]))
-    assert "changed a Talk that it kept from self.talk" in caplog.text
+def test_a_write_to_a_stale_record_fails_after_many_turns():
+    _, (error,) = run(
+        *[lambda chat: chat.talk] * 6, keep(lambda chat: chat.talk), lambda chat: setattr(chat._kept, "lines", ["lost"])
+    )
+    assert "changed a Talk that it kept from self.talk" in error
 
 
-def test_a_write_to_a_list_in_a_stale_tuple_is_reported(caplog):
-    run(keep(lambda chat: chat.pair), lambda chat: chat.kept[1].append("lost"))
-    assert "kept from self.pair" in caplog.text
+def test_a_write_to_a_list_in_a_stale_tuple_fails():
+    _, (error,) = run(keep(lambda chat: chat.pair), lambda chat: chat._kept[1].append("lost"))
+    assert "kept from self.pair" in error
 
 
-def test_a_stale_write_is_reported_even_if_the_turn_reads_the_field(caplog):
-    run(keep(lambda chat: chat.history), lambda chat: (chat.history, write(chat)))
-    assert "self.history" in caplog.text
+def test_a_stale_write_fails_even_if_the_turn_reads_the_field():
+    _, (error,) = run(keep(lambda chat: chat.history), lambda chat: (chat.history, write(chat)))
+    assert "self.history" in error
 
 
 def train(chat):
-    chat.kept[-1] += 1
+    chat._kept[-1] += 1
 
 
 def train_and_assign(chat):
     train(chat)
-    chat.weights = chat.kept
+    chat.weights = chat._kept
 
 
 @pytest.mark.parametrize("before", [0, 20])
 @pytest.mark.parametrize(
     ("field", "get"), [("weights", lambda chat: chat.weights), ("layers", lambda chat: chat.layers["first"])]
 )
-def test_a_write_to_a_stale_array_is_reported(field, get, before, caplog):
-    run(keep(get), *[idle] * before, train, *[idle] * before)
-    assert f"changed a ndarray that it kept from self.{field}" in caplog.text
+def test_a_write_to_a_stale_array_fails(field, get, before):
+    _, (error,) = run(keep(get), *[idle] * before, train, *[idle] * before)
+    assert f"changed a ndarray that it kept from self.{field}" in error
 
 
 def write_and_assign(chat):
     write(chat)
-    chat.history = chat.kept
+    chat.history = chat._kept
 
 
 def write_and_fail(chat):
@@ -163,9 +168,9 @@ def change_an_item(chat):
         (save_message, lambda chat: chat.history.append("a")),
     ],
 )
-def test_no_warning_is_given_if_nothing_is_lost(turns, caplog):
-    run(*turns)
-    assert "kept from" not in caplog.text
+def test_no_turn_fails_if_nothing_is_lost(turns):
+    _, errors = run(*turns)
+    assert errors == []
 
 
 def use_all(chat):
@@ -176,4 +181,5 @@ def use_all(chat):
 
 @pytest.mark.parametrize("turns", [(use_all, use_all), (keep(use_all), idle, keep(idle), idle), (save_message, idle)])
 def test_what_the_program_does_not_hold_is_not_watched(turns):
-    assert run(*turns)._cc_state.kept.references == {}
+    chat, _ = run(*turns)
+    assert chat._cc_state.kept.references == {}

@@ -118,46 +118,47 @@ class Keeper(Agent, kind="keeper"):
             raise ValueError("no")
 
 
-def test_incomplete_restore_is_reported_with_the_missing_state(caplog):
+def test_incomplete_restore_is_reported_with_the_missing_state():
     world = AgentWorld(Keeper())
     world.handle(Do())
     fields = read_fields(world.epoch(1)["keeper/main"], world.read)
     with pytest.raises(RecoveryError, match=r"keeper/main: its restore\(\) does not restore 'notes' and 'count'"):
         AgentWorld(Keeper()).host.load(fields)
-    assert world.handle(Do()).reason == "ValueError: no"
-    assert "keeper/main: its restore() does not restore 'notes' and 'count'" in caplog.text
+    reason = world.handle(Do()).reason
+    assert reason.startswith("ValueError: no")
+    assert "keeper/main: its restore() does not restore 'notes' and 'count'" in reason
 
 
-def test_an_agent_whose_restore_omits_a_counter_continues_with_a_warning(caplog):
+def test_an_agent_stops_if_its_restore_keeps_a_counter_of_a_failed_turn():
     class Counts(Keeper, kind="keeper"):
         forgets = ("count",)
         failure = DeadLetter()
 
     world = AgentWorld(Counts())
-    for _ in range(3):
-        world.handle(Do())
-    assert world.host.agent.state == {"notes": ["a"], "count": 3, "same": 1}
-    assert "its restore() does not restore 'count'" in caplog.text
+    world.handle(Do())
+    assert "its restore() does not restore 'count'" in world.handle(Do()).reason
+    assert world.host.stopped
 
 
-@pytest.mark.parametrize("made_by", ["version 1", "another host"])
-def test_unrestored_capture_metadata_only_causes_a_warning(made_by, caplog):
-    class Signed(Keeper, kind="keeper"):
+def test_saved_metadata_that_restore_ignores_is_refused_until_capture_omits_it():
+    class Unsigned(Keeper, kind="keeper"):
         forgets = ("by",)
 
+    class Signed(Unsigned, kind="keeper"):
         def capture(self):
             return self.state | {"by": self.by}
 
-    first = Signed()
-    second = Signed()
-    first.by = made_by
-    second.by = "this one"
+    first, second, corrected = Signed(), Signed(), Unsigned()
+    first.by = "another host"
+    second.by = "this host"
     world = AgentWorld(first)
     world.handle(Do())
-    other = AgentWorld(second)
-    other.host.load(read_fields(world.epoch(1)["keeper/main"], world.read))
-    assert second.state["notes"] == ["a"]
-    assert "keeper/main: its restore() does not restore 'by'" in caplog.text
+    fields = read_fields(world.epoch(1)["keeper/main"], world.read)
+
+    with pytest.raises(RecoveryError, match=r"does not restore 'by'.*omit it from capture"):
+        AgentWorld(second).host.load(fields)
+    AgentWorld(corrected).host.load(fields)
+    assert corrected.state["notes"] == ["a"]
 
 
 def test_no_op_restore_is_reported_whatever_the_initial_state():
