@@ -114,8 +114,11 @@ def describe_effects(effects: Effects) -> str:
 
 def advise_repeatable(effects: Effects) -> str:
     """Say how a read stops counting as a side effect. Return "" if none of these can be a read."""
-    names = _names(effect.name for effect in effects.values() if effect.may_only_read)
-    return f"If {names} only reads, pass repeatable=True, so that it is no side effect" if names else ""
+    reads = [effect.name for effect in effects.values() if effect.may_only_read]
+    if not reads:
+        return ""
+    which = reads[0] if len(set(reads)) == 1 else f"one of {_names(reads)}"
+    return f"If {which} only reads, pass repeatable=True, so that it is no side effect"
 
 
 def _names(names: Iterable[str]) -> str:

@@ -289,7 +289,8 @@ async def test_the_limit_of_a_step_counts_from_when_it_has_a_thread(limit, hangs
         if not hangs:
             agent.may_end.set()
         taken.release()
-        assert ("took longer than 1 s" if hangs else "paid") in await call
+        (outcome,) = await asyncio.gather(call, return_exceptions=True)
+        assert ("took longer than 1 s" if hangs else "paid") in str(outcome)
         agent.may_end.set()
 
 
@@ -338,7 +339,7 @@ class Boss(Agent, kind="boss"):
         return "settings"
 
 
-class StrictBoss(Boss, kind="strict"):
+class OrderedBoss(Boss, kind="ordered"):
     failure = Retry(attempts=2)
 
 
@@ -353,18 +354,11 @@ class Helper(Agent, kind="helper"):
         return f"done with {self.settings}"
 
 
-@pytest.mark.parametrize("boss", ["boss", "strict"])
+@pytest.mark.parametrize("boss", ["boss", "ordered"])
 async def test_on_start_calling_its_caller_reports_the_cycle_and_both_agents_continue(boss, tmp_path, caplog):
-    async with Participant(hosts=[Boss, StrictBoss, Helper], folder=tmp_path / "team") as team:
-        job = asyncio.create_task(team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30))
-        (outcome,) = await asyncio.gather(job, return_exceptions=True)
-        assert f"helper/{boss} waits for {boss}/main" in caplog.text
-        if boss == "boss":
-            assert outcome == "done with settings"
-        else:
-            # With order="agent" nothing overtakes the job, so it can only be given up.
-            assert "CallDeadlock: strict/main waits for helper/strict" in str(outcome)
+    async with Participant(hosts=[Boss, OrderedBoss, Helper], folder=tmp_path / "team") as team:
         assert await team.call(f"{boss}/main", Awaits(f"helper/{boss}"), timeout=30) == "done with settings"
+        assert f"{boss}/main has withdrawn its call of helper/{boss} to break a cycle" in caplog.text
 
 
 # --- backlogs ---------------------------------------------------------------------------------------------------------

@@ -106,15 +106,14 @@ async def retry(cluster):
     assert not cluster.dead_letters
 
 
-@pytest.mark.parametrize("options", [{}, {"retry": Retry(attempts=1)}], ids=["raised", "exhausted"])
-async def test_a_rollback_of_the_calls_of_a_failed_step_needs_an_operator(run, options):
+async def test_a_rollback_of_the_calls_of_a_failed_step_needs_an_operator(run):
     async def script(desk, ctx):
         async def reserve():
             await ctx.call("stock/main", Say("reserve"))
             raise ConnectionError
 
         with contextlib.suppress(Exception):
-            await ctx.step(reserve, idempotent=True, **options)
+            await ctx.step(reserve, idempotent=True, retry=Retry(attempts=1))
         desk.settings["receipt"] = await ctx.step(pay, "card")
 
     async with run(script) as cluster:

@@ -165,16 +165,16 @@ async def test_a_change_through_a_kept_reference_must_be_assigned(run, ending):
     async def script(desk, ctx):
         desk.total += 1
         if desk.total == 1:
-            desk.kept = desk.notes
+            desk._kept = desk.notes
             ctx.send(desk.id, Say("again"))
             return
-        desk.kept.append("paid")
+        desk._kept.append("paid")
         if ending == "commits":
             await ctx.commit()
         elif ending == "assigns":
-            desk.notes = desk.kept
+            desk.notes = desk._kept
         elif ending == "assigns a copy":
-            desk.notes = list(desk.kept)
+            desk.notes = list(desk._kept)
 
     async with run(script) as cluster:
         if ending.startswith("assigns"):
@@ -264,8 +264,6 @@ async def test_an_inherited_plain_attribute_fails_only_the_turn_that_changes_it(
         await cluster.advance(10)
         assert "changed-attribute" in failure_of(cluster)
         await cluster.call("desk/main", Say("nothing"))
-    async with Cluster(Undeclared("main")) as cluster:
-        await cluster.call("desk/main", Say(name))
 
 
 async def test_a_plain_attribute_that_a_subclass_declares_is_saved():

@@ -234,9 +234,8 @@ class Writer(Agent, kind="writer"):
             await ctx.step(aide, idempotent=True)
         except asyncio.CancelledError:
             if ctx.cancelled and work.cleans_up:
-                await ctx.commit()
-                self.lines.append("lost")
                 await ctx.step(do, f"refund {ctx.cancelled}")
+                await ctx.commit()
             raise
 
     @handler

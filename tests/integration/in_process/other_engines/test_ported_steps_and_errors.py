@@ -100,7 +100,7 @@ async def test_a_caught_error_keeps_its_class_and_fields(rig):
     @workflow
     async def job(ctx):
         try:
-            await ctx.step(check, idempotent=True)
+            await ctx.step(check, repeatable=True)
         except OverdrawnError as error:
             await ctx.receive(Finish)
             return [str(error), error.cents]
@@ -185,7 +185,7 @@ async def test_a_saga_compensates_in_reverse_and_stays_failed(rig):
             for part in ("car", "hotel"):
                 booked.append(await ctx.step(act, part))
                 await ctx.sleep("1h")
-            await ctx.step(flaky, "flight", 1, idempotent=True)
+            await ctx.step(flaky, "flight", 1, idempotent=True, retry=Retry(attempts=1))
         except Exception:
             for booking in reversed(booked):
                 await ctx.step(act, f"undo {booking}")

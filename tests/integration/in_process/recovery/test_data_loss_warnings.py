@@ -1,4 +1,4 @@
-"""What a handler does works or is named, with ``folder=`` and real restarts."""
+"""What a handler does either works or is reported, with ``folder=`` and real restarts."""
 
 import asyncio
 import dataclasses
@@ -10,7 +10,7 @@ import time
 import numpy as np
 import pytest
 
-from cleancut import Agent, Participant, handler, keyed, message, value
+from cleancut import Agent, CallFailed, ConfigError, DeadLetter, Participant, Retry, handler, keyed, message, value
 from cleancut.testing import Cluster
 from participant.sinks import MemorySink
 from participant.state.warn_once import warn_once
@@ -22,8 +22,9 @@ class Go:
     pass
 
 
-def chat_with(turn):
+def chat_with(turn, policy=DeadLetter()):  # noqa: B008 - it is frozen
     class Chat(Agent, kind="chat"):
+        failure = policy
         tokens = value(int, default=0)
         notes = value(list[str], default=[])
         chats = keyed(str, list[str])
@@ -112,11 +113,11 @@ CHANGING = {
 
 
 @pytest.mark.parametrize("how", CHANGING)
-async def test_a_step_that_changes_state_is_reported(how, tmp_path, caplog):
+async def test_a_step_that_changes_state_fails_its_turn(how, tmp_path):
     field, turn = CHANGING[how]
     async with Participant(chat_with(turn), folder=tmp_path) as team:
-        await team.call("chat/a", Go(), timeout=30)
-    assert caplog.text.count(f"has changed self.{field} of an agent chat") == 1
+        with pytest.raises(CallFailed, match=f"has changed self.{field} of an agent chat"):
+            await team.call("chat/a", Go(), timeout=30)
 
 
 class Memory:
@@ -129,21 +130,23 @@ class Memory:
     [
         ("tokens", lambda agent: setattr(agent, "tokens", 5)),
         ("memory", lambda agent: agent.memory.lines.append("x")),
-        ("", lambda agent: agent.cache.append("x")),
+        ("", lambda agent: agent._cache.append("x")),
     ],
 )
-async def test_a_step_that_changes_captured_state_is_reported(field, change, tmp_path, caplog):
+async def test_a_step_that_changes_captured_state_fails_its_turn(field, change, tmp_path):
     """An agent with `capture` changes an attribute inside a step, which a replay would skip.
 
     Only captured attributes are reported. The handler's own change beside a running step is not.
     """
 
     class Own(Agent, kind="own"):
+        failure = DeadLetter()
+
         def __init__(self, name):
             super().__init__(name)
             self.tokens = 0
             self.memory = Memory()
-            self.cache = []
+            self._cache = []
 
         def _lines(self):
             return list(self.memory.lines)
@@ -164,8 +167,9 @@ async def test_a_step_that_changes_captured_state_is_reported(field, change, tmp
             await ctx.step(lambda: change(self))
 
     async with Participant(Own("a"), folder=tmp_path) as team:
-        await team.call("own/a", Go(), timeout=30)
-    assert re.findall(r"has changed self\.(\w+)", caplog.text) == ([field] if field else [])
+        (outcome,) = await asyncio.gather(team.call("own/a", Go(), timeout=30), return_exceptions=True)
+    assert isinstance(outcome, CallFailed) == bool(field)
+    assert re.findall(r"has changed self\.(\w+)", str(outcome)) == ([field] if field else [])
 
 
 async def test_a_handler_that_changes_state_beside_its_steps_is_not_warned_of(tmp_path, caplog):
@@ -236,15 +240,15 @@ async def test_a_renamed_field_is_reported(timer, tmp_path, caplog, monkeypatch)
         await (team.wait_idle() if timer else until(team.questions))
     assert "dropped" not in caplog.text
     async with Participant(bank_with("cents", paid, timer=timer), folder=tmp_path) as team:
-        await until(team.questions)
-        await team.answer(team.questions()[0].token, True)
-        await until(lambda: paid)
-    assert "values are dropped: amount" in caplog.text
+        await until(lambda: "amount" in caplog.text)
+        assert not team.questions()
+    assert "[check: dropped-field]" in caplog.text
+    assert not paid
 
 
 @pytest.mark.parametrize("on_demand", [False, True])
 async def test_agents_of_a_renamed_kind_are_reported_and_come_back_as_the_warning_says(on_demand, tmp_path, caplog):
-    async def count(agent, **names):
+    async def count(agent, new_kinds=(), **names):
         class Counter(Agent, **names):
             count = value(int, default=0)
 
@@ -254,12 +258,14 @@ async def test_agents_of_a_renamed_kind_are_reported_and_come_back_as_the_warnin
                 return self.count
 
         agents, hosts = ((), [Counter]) if on_demand else ((Counter(agent),), [])
-        async with Participant(*agents, hosts=hosts, folder=tmp_path) as team:
+        async with Participant(*agents, hosts=hosts, folder=tmp_path, new_kinds=new_kinds) as team:
             return await team.call(agent, Go(), timeout=30)
 
     assert [await count("old/a", kind="old"), await count("old/a", kind="old")] == [1, 2]
     assert "class no longer has" not in caplog.text
-    assert await count("new/a", kind="new") == 1
+    with pytest.raises(ConfigError, match="renamed_from="):
+        await count("new/a", kind="new")
+    assert await count("new/a", new_kinds=["new"], kind="new") == 1
     assert "the program does not have now: old/" in caplog.text
     assert "renamed_from=('old',)" in caplog.text
     assert await count("old/a", kind="new", renamed_from=("old",)) == 3
@@ -349,8 +355,8 @@ async def test_a_step_that_sends_or_emits_is_reported_and_the_handler_beside_it_
         await ctx.step(lambda: call(ctx), name=what)
 
     async with Cluster([chat_with(turn), Other("a")], sinks=[MemorySink("out")]) as cluster:
-        await cluster.call("chat/a", Go(), timeout=30)
-    assert re.search(f"step {what} of an agent chat has called .*{what}", caplog.text)
+        with pytest.raises(CallFailed, match=f"step {what} of an agent chat has called .*{what}"):
+            await cluster.call("chat/a", Go(), timeout=30)
 
 
 LATE = {
@@ -386,7 +392,7 @@ async def test_what_a_task_does_after_its_turn_is_reported_unless_that_turn_has_
             if fails:
                 raise ConnectionError
 
-    async with Cluster(chat_with(turn)) as cluster:
+    async with Cluster(chat_with(turn, Retry())) as cluster:
         await cluster.call("chat/a", Go(), timeout=30)
         over.set()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -5,7 +5,6 @@ files.
 import asyncio
 import json
 import shutil
-import uuid
 from functools import partial
 
 import msgspec
@@ -14,7 +13,6 @@ import pytest
 from participant import (
     Agent,
     AnswerResult,
-    DidNotHappen,
     TakeRecorded,
 )
 from protocol.control.messages import Consult
@@ -153,11 +151,15 @@ async def test_replay_answers_a_suspended_turn_that_is_still_in_memory(desk):
     assert desk[ANN].did == ["call sleep", "None"]
 
 
-async def test_a_cycle_through_sleeping_turns_is_broken(desk):
+async def test_a_cycle_through_sleeping_turns_that_have_paid_is_found(desk, caplog):
     await desk.asleep("round")
     await desk.says(1)
     await desk.advance(5)
-    assert desk[ANN].did[:2] == ["round", "CallDeadlock"]
+    assert "no turn can withdraw its call" in caplog.text
+    assert await desk.cancel("case/cy")
+    await desk.advance(5)
+    assert desk[ANN].did[0] == "round"
+    assert not await desk.client.blocked_turns()
 
 
 async def test_new_messages_queue_behind_a_sleeping_turn_even_across_a_cut(desk):
@@ -258,7 +260,7 @@ async def test_a_turn_parked_by_new_code_can_be_settled_after_its_entries_are_pr
     """The decision lasts through the next sleep."""
 
     async def other(ctx):
-        await ctx.step(pay, what)
+        await ctx.step(partial(pay, what), name="payout")
         return await ctx.ask("how many?", answer=int)
 
     what = "old"
@@ -276,27 +278,6 @@ async def test_a_turn_parked_by_new_code_can_be_settled_after_its_entries_are_pr
     await desk.says(3)
     assert desk[ANN].did == ["ask", "3"]
     assert PAID["new"] == 0
-
-
-async def test_a_payment_that_got_a_rivals_result_can_be_settled_after_pruning(desk, monkeypatch):
-    async def pay_all(ctx):
-        for payee in payees:
-            await ctx.step(partial(pay, payee), name="payout")
-        return await ctx.ask("how many?", answer=int)
-
-    payees = [str(uuid.uuid4())]
-    monkeypatch.setitem(WAITS, "ask", pay_all)
-    await desk.asleep("ask")
-    payees.insert(0, str(uuid.uuid4()))
-    await desk.host._driver.steps.prune((await desk.epoch()).number)
-    with pytest.raises(Refused, match="decision"):
-        await desk.says(3)
-    (parked,) = desk.host.parked
-    await desk.settle(parked.token, DidNotHappen())
-    await desk.idle()
-    await desk.says(3)
-    assert desk[ANN].did == ["ask", "3"]
-    assert [PAID[payee] for payee in payees] == [1, 1]
 
 
 def test_a_duration_for_sleeps_while_waiting_is_refused():

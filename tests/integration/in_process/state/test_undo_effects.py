@@ -15,6 +15,7 @@ from cleancut import (
     DeadLetter,
     DidNotHappen,
     NotDone,
+    Refused,
     Rejected,
     Retry,
     current,
@@ -239,13 +240,13 @@ async def test_the_same_intent_with_other_arguments_is_in_doubt():
         assert Bank.paid == [5]
 
 
-async def test_a_copy_reports_its_timers_or_leaves_them_out(caplog):
+async def test_a_copy_reports_its_timers_or_leaves_them_out():
     async with Cluster(hosts=[Payer]) as team:
         await team.call(ANN, Do("after pay"))
         assert (await team.copy(ANN, "payer/quiet", timers=False)).agents[0].timers == []
-        assert "timers" not in caplog.text
-        assert "timer for Do" in str(await team.copy(ANN, "payer/twin"))
-        assert "timers=False" in caplog.text
+        with pytest.raises(Refused, match=r"timers=False.*timers=True"):
+            await team.copy(ANN, "payer/twin")
+        assert "timer for Do" in str(await team.copy(ANN, "payer/twin", timers=True))
         await team.advance(101)
         assert Bank.paid == [5, 5]
 

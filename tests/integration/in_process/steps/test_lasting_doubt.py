@@ -1,6 +1,7 @@
 """No later attempt erases the doubt about an earlier one, and a step that certainly did nothing leaves none."""
 
 import asyncio
+import re
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from cleancut import (
     Agent,
     Backoff,
     BlockingContext,
+    CallFailed,
     Context,
     DeadLetter,
     DidNotHappen,
@@ -135,6 +137,15 @@ async def withdraw(cluster, token=""):
     await cluster.advance(60)
 
 
+def outcomes(cluster):
+    """What the handlers have learned, and `ConnectionError` for each turn that has failed on an earlier doubt."""
+    has_doubt = [
+        re.search("ConnectionError: an earlier attempt .* may have", letter.reason) for letter in cluster.dead_letters
+    ]
+    assert all(has_doubt)
+    return [ConnectionError] * len(has_doubt) + BANK.told
+
+
 async def in_doubt(cluster):
     entries = await cluster.effects.entries()
     return sorted(plain_name(entry.name) for entry in entries if entry.state == "claimed" and entry.kind == "step")
@@ -155,7 +166,7 @@ async def test_a_refusal_after_a_lost_answer_leaves_the_step_in_doubt(payment):
     BANK.will("lose the answer")
     async with Cluster(hosts=[wallet(PAYMENTS[payment])]) as cluster:
         await withdraw(cluster)
-        assert BANK.told == [ConnectionError]
+        assert outcomes(cluster) == [ConnectionError]
         assert "pay" in await in_doubt(cluster)
 
 
@@ -193,7 +204,7 @@ async def test_a_refusal_after_the_steps_timeout_leaves_it_in_doubt():
     BANK.will("hang")
     async with Cluster(hosts=[wallet(lambda ctx: ctx.step(pay, idempotent=True, timeout=0.05))]) as cluster:
         await withdraw(cluster)
-        assert BANK.told == [ConnectionError]
+        assert outcomes(cluster) == [ConnectionError]
         assert await in_doubt(cluster) == ["pay"]
 
 
@@ -207,7 +218,7 @@ async def test_a_refusal_after_a_crash_leaves_the_step_in_doubt(recovery, tmp_pa
         await cluster.crash("p1")
         await getattr(cluster, recovery)()
         await cluster.advance(60)
-        assert BANK.told == [ConnectionError]
+        assert outcomes(cluster) == [ConnectionError]
         assert await in_doubt(cluster) == ["pay"]
 
 
@@ -216,7 +227,7 @@ async def test_other_turns_with_the_key_stay_in_doubt_until_an_operator_decides(
     async with Cluster(hosts=[wallet(keyed_payment, catches=Exception)]) as cluster:
         for _ in range(3):
             await withdraw(cluster)
-        assert BANK.told == [OSError, ConnectionError, ConnectionError]
+        assert (BANK.told, outcomes(cluster)) == ([], [ConnectionError] * 3)
 
         (entry,) = await cluster.effects.entries()
         await cluster.settle(entry.token, DidNotHappen())
@@ -247,7 +258,7 @@ async def test_a_shutdown_between_two_attempts_keeps_what_is_known(script, told,
     backoff = Backoff(first=0.001, factor=1e6, maximum=600)
 
     def payment(ctx):
-        retry = None if BANK.requests else Retry(attempts=3, backoff=backoff)
+        retry = Retry(attempts=1) if BANK.requests else Retry(attempts=3, backoff=backoff)
         return ctx.step(pay, idempotent=True, retry=retry)
 
     kind = wallet(payment)
@@ -284,7 +295,7 @@ async def test_a_cancellation_does_not_release_a_step_that_has_paid_before_its_n
         await until(cluster.questions)
         await cluster.cancel(ANN)
         await withdraw(cluster)
-        assert BANK.told == [ConnectionError]
+        assert outcomes(cluster) == [ConnectionError]
 
 
 @pytest.mark.parametrize(("first_call", "told"), [("hang", "paid"), ("hang, then refuse", Refused)])
@@ -320,9 +331,10 @@ async def test_a_limit_that_refuses_a_later_attempt_leaves_the_step_in_doubt(way
 
     BANK.will("lose the answer")
     async with Cluster(hosts=[wallet(lambda ctx: ctx.step(limited_pay, idempotent=True))]) as cluster:
-        await getattr(cluster, way)(ANN, Withdraw())
+        with suppress(CallFailed):
+            await getattr(cluster, way)(ANN, Withdraw())
         await cluster.advance(60)
-        assert (BANK.requests, BANK.told) == (1, [ConnectionError])
+        assert (BANK.requests, outcomes(cluster)) == (1, [ConnectionError])
         assert await in_doubt(cluster) == ["limited_pay"]
 
 
@@ -340,7 +352,7 @@ async def test_a_repeatable_step_is_in_doubt_while_a_side_effect_inside_it_is(in
     BANK.will("lose the answer")
     async with Cluster(hosts=[wallet(lambda ctx: ctx.step(connect_and_pay, repeatable=True))]) as cluster:
         await withdraw(cluster)
-        assert BANK.told == [told]
+        assert outcomes(cluster) == [told]
 
 
 @pytest.mark.parametrize("decider", ["resolver", "operator"])
@@ -366,7 +378,7 @@ async def test_a_step_whose_earlier_attempt_has_finished_a_nested_payment_does_n
     BANK.will("pay", "drop the request")
     async with Cluster(hosts=[wallet(lambda ctx: ctx.step(pay_two_bills, idempotent=True))]) as cluster:
         await withdraw(cluster)
-        assert BANK.told == [ConnectionError]
+        assert outcomes(cluster) == [ConnectionError]
 
 
 async def test_a_blocking_handler_is_not_told_that_nothing_happened():
@@ -419,7 +431,7 @@ async def test_a_step_whose_earlier_ledger_is_lost_stays_in_doubt_until_an_opera
         (entry,) = await cluster.effects.entries()
         await cluster.settle(entry.token, DidNotHappen())
         await withdraw(cluster)
-        assert BANK.told == [ConnectionError, Refused]
+        assert outcomes(cluster) == [ConnectionError, Refused]
 
 
 async def test_a_workflow_is_not_told_that_nothing_happened():

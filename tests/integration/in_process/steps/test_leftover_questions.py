@@ -131,6 +131,13 @@ class Rig:
         Release.body = body
         await (self.cluster.resume() if durability == "turn" else self.cluster.restore())
         await self.cluster.advance(1)
+        await self.accept_code()
+
+    async def accept_code(self):
+        """An edit that skips a question holds its turn, until an operator accepts it."""
+        if held := await self.cluster.client.blocked_turns(cause="held"):
+            await self.cluster.client.accept_code(held)
+            await self.cluster.advance(1)
 
     async def listed(self):
         """The questions of the HTTP API, the CLI and the web UI, which come from the effect ledger."""
@@ -192,6 +199,7 @@ async def test_each_form_of_a_skipped_question_is_withdrawn(tmp_path, caplog, ol
         await rig.deploy(new, durability)
         await rig.cluster.client.ingest(rig.agent, Say("go"), token="job")  # in case the rollback has lost it
         await rig.cluster.advance(1)
+        await rig.accept_code()
         await rig.assert_withdrawn(token)
         assert [step.arguments for step in await rig.skipped()] == ["'Approve?'"]
     assert caplog.text.count(WARNING) == 1

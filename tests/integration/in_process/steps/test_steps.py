@@ -176,7 +176,8 @@ async def test_a_lost_answer_without_resolver_parks_the_turn_until_an_operator_s
         assert [event for event in events if isinstance(event, StepInDoubt)] == [
             StepInDoubt(agent="buyer/main", step="charge", token=parked.token, reason=parked.reason)
         ]
-        assert parked.why.endswith("so it may or may not have happened")
+        assert "so it may or may not have happened" in parked.why
+        assert "settle" not in parked.why
         await cluster.send("buyer/other", Order("o3"))
         await cluster.idle()
         assert bank.charges == ["o1", "o3"]

@@ -14,6 +14,7 @@ from cleancut import (
     Backoff,
     BlockingContext,
     CallCancelled,
+    CallFailed,
     Context,
     Happened,
     NotDone,
@@ -395,7 +396,7 @@ async def test_the_advised_pattern_refunds_once_through_crashes(how, tmp_path, m
         assert cluster["clerk/a"].refunds == 1
 
 
-async def test_cleanup_after_the_commit_causes_a_warning(tmp_path, caplog):
+async def test_cleanup_after_the_commit_fails_the_turn(tmp_path):
     async def body(_agent, ctx):
         try:
             World.thinks.set()
@@ -406,8 +407,8 @@ async def test_cleanup_after_the_commit_causes_a_warning(tmp_path, caplog):
 
     World.body = body
     async with Cluster(Clerk("a"), local=str(tmp_path), durability="turn") as cluster:
-        assert await (await cancel_while_it_thinks(cluster, Go())) == "refund"
-    assert "Commit last" in caplog.text
+        with pytest.raises(CallFailed, match="Commit last"):
+            await (await cancel_while_it_thinks(cluster, Go()))
 
 
 @pytest.mark.parametrize("how", ["calls", "commits"])

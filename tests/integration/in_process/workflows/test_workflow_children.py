@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from cleancut import Backoff, CallDeadlock, CallFailed, CallTimeout, Retry
+from cleancut import Backoff, CallFailed, CallTimeout, Retry
 from tests.integration.in_process.workflows.workflow_shop import Note, World, act, attempt, both_modes, shipment, shop
 
 
@@ -231,19 +231,17 @@ async def test_a_cycle_through_a_result_is_detected():
     async def body(ctx):
         child = await ctx.start(shipment, "1")
         await ctx.sleep(5)
-        with pytest.raises(CallDeadlock):
-            await child.result()
-        await ctx.receive(Note)
         return await child.result()
 
     async with shop(body, child=lambda ctx, _: ctx.call("purchase/7", Note())) as it:
         await it.advance("1m")
-        assert await it.result() is None
+        blocked = await it.team.blocked_turns(cause="deadlocked")
+        assert "purchase/7 waits for shipment/1" in blocked[0].reason
 
 
 async def bill_later(ctx):
     await ctx.sleep("1m")
-    await attempt(ctx, "bill")
+    await attempt(ctx, "bill", retry=Retry(attempts=1))  # so that its error reaches the code around it
 
 
 async def in_a_group(ctx, bill=bill_later):

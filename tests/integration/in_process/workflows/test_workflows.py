@@ -132,6 +132,16 @@ class Office:
         await (self.cluster.resume() if self._durability == "turn" else self.cluster.restore())
         await self.cluster.idle()
 
+    async def holds(self):
+        return [turn.reason for turn in await self.team.blocked_turns(cause="held")]
+
+    async def deploy_and_accept(self, body):
+        """Deploy an edit that holds the workflow, and accept it as an operator."""
+        await self.deploy(body)
+        (turn,) = await self.team.blocked_turns(cause="held")
+        await self.team.accept_code(turn)
+        await self.cluster.idle()
+
 
 @pytest.fixture
 def office_with(tmp_path, monkeypatch):
@@ -295,7 +305,7 @@ async def test_a_replay_repeats_a_timeout_although_the_message_has_come_since(of
         (["two"], ["one", "two"]),
     ],
 )
-async def test_a_deploy_sends_only_what_it_has_added(office_with, after, expected):
+async def test_accepted_code_sends_only_what_it_has_added(office_with, after, expected):
     def sending(texts):
         async def body(ctx):
             for text in texts:
@@ -308,7 +318,7 @@ async def test_a_deploy_sends_only_what_it_has_added(office_with, after, expecte
     before = sending(["one", "two"])
     async with office_with(before) as office:
         await office.start()
-        await office.deploy(sending(after))
+        await office.deploy_and_accept(sending(after))
         await office.send(Approval("ann"))
         assert office.notices == [*expected, "last"]
 
@@ -324,7 +334,7 @@ async def test_a_deploy_sends_only_what_it_has_added(office_with, after, expecte
         (["approve", 1, 2, "thanks"], ["thanks"]),
     ],
 )
-async def test_a_deploy_does_not_repeat_a_reworded_step(office_with, durability, edited, expected):
+async def test_accepted_code_does_not_repeat_a_reworded_step(office_with, durability, edited, expected):
     def body_of(script):
         async def body(ctx):
             for item in script:
@@ -340,14 +350,14 @@ async def test_a_deploy_does_not_repeat_a_reworded_step(office_with, durability,
     async with office_with(old, durability) as office:
         run = await office.start()
         await office.cluster.advance("61m")
-        await office.deploy(new)
+        await office.deploy_and_accept(new)
         await office.deploy(new)
         await office.send(Approval("ann"))
         await run.result()
         assert ["approve", "reminder", *expected] == PAID
 
 
-async def test_a_deploy_may_add_a_type_to_a_receive(office_with):
+async def test_accepted_code_may_add_a_type_to_a_receive(office_with):
     def receiving(types):
         async def body(ctx):
             approval = await ctx.receive(types)
@@ -360,7 +370,7 @@ async def test_a_deploy_may_add_a_type_to_a_receive(office_with):
     async with office_with(before) as office:
         run = await office.start()
         await office.send(Approval("ann"))
-        await office.deploy(receiving(Approval | Notice))
+        await office.deploy_and_accept(receiving(Approval | Notice))
         assert await run.result() == "ann"
 
 
@@ -372,7 +382,7 @@ async def test_a_child_with_a_random_name_is_not_started_twice(office_with):
     async with office_with(body) as office:
         await office.start()
         await office.deploy(body)
-        assert "ctx.uuid()" in office.dead_letters[0]
+        assert "ctx.uuid()" in (await office.holds())[0]
 
 
 async def test_a_receive_that_loses_a_race_leaves_its_message(office_with):
