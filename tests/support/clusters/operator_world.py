@@ -67,7 +67,7 @@ class Receipt(msgspec.Struct, frozen=True):
 class Buyer(Agent, kind="buyer"):
     """Charges for an `Order` in a step, and asks a person about an `Ask`.
 
-    `calls` and `turns` are plain attributes, so they also record the attempts that were rolled back.
+    `calls` and `turns` are no fields, so they also record the attempts that were rolled back.
     """
 
     receipts = value(list[int], default=[])
@@ -77,8 +77,12 @@ class Buyer(Agent, kind="buyer"):
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.calls: list[str] = []
-        self.turns = 0
+        self._turns = 0
         self.slow = asyncio.Event()
+
+    @property
+    def turns(self) -> int:
+        return self._turns
 
     async def charge(self, order: Order, cents: int) -> Receipt:
         self.calls.append(order.id)
@@ -90,7 +94,7 @@ class Buyer(Agent, kind="buyer"):
 
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
-        self.turns += 1
+        self._turns += 1
         cents = min(self.turns, 2) if order.how == "diverge" else 1
         receipt = await ctx.step(self.charge, order, cents)
         if order.how == "diverge" and self.turns == 1:

@@ -17,7 +17,7 @@ from cleancut import Agent, ConfigError, Context, WorkflowContext, handler, valu
 from cleancut.testing import Cluster
 from participant.agents.versions.declared_state import declared_state
 from protocol.offline import agent_search
-from protocol.offline.agent_search import AgentQuery, find_agents, kind_with_fields, require_operators_known
+from protocol.offline.agent_search import AgentQuery, find_agents, kind_with_fields
 from protocol.offline.field_filter import Condition
 from protocol.offline.field_paths import FieldPath
 from protocol.offline.field_values import RenamedPart
@@ -352,13 +352,6 @@ def test_a_huge_union_is_not_described():
     assert declared_state(Wide).fields["any_leaf"].members == {}
     condition = Condition(FieldPath("any_leaf", "wide", declared_state(Wide).fields), {"part0": 1})
     assert condition.holds({"__type__": "Leaf0", "part0": 1})
-
-
-def test_operators_are_not_left_to_a_release_that_takes_them_for_a_value():
-    require_operators_known({"meta": {"n": 1}}, None)
-    require_operators_known({"meta.n": {">": 1}}, {})
-    with pytest.raises(ConfigError, match="earlier release"):
-        require_operators_known({"meta.n": {">": 1}}, None)
 
 
 @dataclass

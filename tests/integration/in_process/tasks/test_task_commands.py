@@ -22,7 +22,6 @@ from cleancut import (
 from coordinator.cli.display.task_status import progress_display
 from participant.runtime.api.calling.task_handle import unfinished
 from protocol.advice import shell_words
-from protocol.control.tasks import BulkResult
 from tests.e2e.programs.page_batch import Batch, Document, Start, Work
 from tests.support.waiting import open_question, until
 
@@ -216,24 +215,3 @@ async def test_a_bulk_retry_names_what_it_skips_and_takes_a_confirmation(folder,
         for run in runs:
             await run.result(30)
         assert sorted(notices) == ["a", "b", "c"]
-
-
-SKIPPED_BY_OLD_LEADER = "If that is safe, run `cleancut task retry a --confirm`, or call retry_failed(confirm=True)"
-
-
-@pytest.mark.parametrize(
-    ("confirm", "reason", "is_reported"),
-    [(True, SKIPPED_BY_OLD_LEADER, True), (False, SKIPPED_BY_OLD_LEADER, False), (True, "p2: it is lost", False)],
-    ids=["ignored", "not given", "another reason"],
-)
-async def test_a_confirmation_that_an_older_leader_ignores_is_reported(
-    folder, monkeypatch, confirm, reason, is_reported
-):
-    async def answer_as_old_leader(_participant, _action, _selection):
-        return BulkResult(unanswered=[reason])
-
-    monkeypatch.setattr(Participant, "_act_on_tasks", answer_as_old_leader)
-    async with Participant(hosts=[Document], folder=folder) as participant:
-        result = await participant.client.retry_tasks(tokens=["a"], confirm=confirm)
-    assert result.unanswered[0].startswith("confirm=True had no effect") is is_reported
-    assert result.unanswered[-1] == reason

@@ -367,11 +367,11 @@ async def test_an_invalid_message_is_refused_with_the_reason(tmp_path) -> None:
             ("till/a", {"type": "Pay", "body": {"cents": 1, "note": "A" * (33 << 20)}}, 413, "too-large"),
             ("till/a", {"type": "Pay", "body": {"cents": 1, "note": "A" * (49 << 20)}}, 413, "too-large"),
             ("till/b", {**good, "token": "t"}, 409, "no-input-log"),
+            ("till/b", good, 409, "no-input-log"),
         ]:
             found, document = await post(made, agent, body)
             assert found == status, (agent, str(body)[:100], document)
             assert document["error"]["code"] == code, (agent, str(body)[:100], document)
-        assert (await post(made, "till/b", good))[0] == 201
         (a,) = one.agents
         assert a.cents == 0
 

@@ -13,6 +13,7 @@ from cleancut.sinks import FileSink
 from participant.runtime.network.transports.websocket.transport import WebSocketTransport
 from protocol.postgres.cluster import create_cluster, read_cluster
 from protocol.postgres.pool import Pool
+from protocol.system.folder import UNUSED_NAME
 from tests.support.programs.worker_program import Add, Counter, Pass
 from tests.support.servers import databases
 from tests.support.waiting import until
@@ -50,6 +51,7 @@ async def test_the_variable_replaces_only_a_folder_without_data(tmp_path, monkey
     worker = Participant(hosts=[Counter], folder=tmp_path / "shop")
     assert worker.config.database == UNUSED
     assert "hunter2" not in repr(worker.config)
+    (tmp_path / "shop" / UNUSED_NAME).unlink()  # as the check forgotten-database asks
     async with Participant(hosts=[Counter], folder=tmp_path / "shop", database="") as alone:
         await alone.call("counter/a", Add())
     with pytest.raises(ConfigError, match=r"has data that the database lacks.*cleancut move --dir"):

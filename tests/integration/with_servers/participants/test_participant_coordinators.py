@@ -70,7 +70,7 @@ async def test_leader_kill_preserves_consistency(tmp_path: Path) -> None:
         # Epochs up to here may be of the first one or two that were members, with their part of the money.
         alone = (await made.get("/v1/status"))["epochs"]["newest"]
         for number in range(6):
-            await participants[number % 3].ingest("holder/a", Token(0, 1_000_000))
+            participants[number % 3].ingest_nowait("holder/a", Token(0, 1_000_000))
 
         def committed() -> list[int]:
             return [event.epoch for event in events["a"] if isinstance(event, EpochCommitted)]
@@ -133,7 +133,7 @@ async def test_two_epochs_that_overlap_under_real_coordinators_both_commit(tmp_p
 
         await until(members, "a topology of three")
         for number in range(6):
-            await participants[number % 3].ingest("holder/a", Token(0, 1_000_000))
+            participants[number % 3].ingest_nowait("holder/a", Token(0, 1_000_000))
         overlapped = 0
         for number in range(6):
             answers = [
@@ -153,7 +153,7 @@ async def test_leaving_gracefully_lets_the_others_continue(tmp_path: Path) -> No
     async with cluster(tmp_path, **policy) as made, make(made, "a", "b") as stays:
         async with make(made, "b", "a") as leaves:
             await leaves.wait_member()
-            await leaves.ingest("holder/b", Token(0, 20))
+            leaves.ingest_nowait("holder/b", Token(0, 20))
             await leaves.leave()
         events: list[ParticipantEvent] = []
         task = asyncio.ensure_future(watch(stays, events))

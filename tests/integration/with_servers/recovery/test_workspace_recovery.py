@@ -13,6 +13,7 @@ import pytest
 
 from cleancut import DidNotHappen, Happened, Participant, Rejected
 from cleancut.testing import Cluster
+from coordinator.cli.exits import Exit
 from coordinator.cli.root import run
 from coordinator.leader import rollbacks
 from coordinator.ledger.commands import RollbackCommand
@@ -340,9 +341,9 @@ def full_disk(*_):
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-async def test_a_savepoint_and_a_backup_warn_of_edits_that_they_lack(ann, monkeypatch, capsys):
-    async def warnings_of(line):
-        assert await asyncio.to_thread(run, [*line.split(), "--dir=data", "--json"]) == 0
+async def test_a_savepoint_and_a_backup_fail_and_name_the_edits_that_they_lack(ann, monkeypatch, capsys):
+    async def warnings_of(line, code=Exit.FAILED):
+        assert await asyncio.to_thread(run, [*line.split(), "--dir=data", "--json"]) == code
         output = capsys.readouterr()
         warnings = json.loads(output.out)["warnings"]
         assert all(f"warning: {warning}" in output.err for warning in warnings)
@@ -356,7 +357,7 @@ async def test_a_savepoint_and_a_backup_warn_of_edits_that_they_lack(ann, monkey
             for line in ("epoch trigger --name saved", "backup copy"):
                 [warning] = await warnings_of(line)
                 assert re.search(f"{ANN}.*No space left", warning)
-        assert await warnings_of("backup copy") == []
+        assert await warnings_of("backup copy", code=0) == []
 
 
 async def test_a_test_cluster_warns_of_edits_that_an_epoch_lacks(ann, monkeypatch):

@@ -102,7 +102,7 @@ BEHIND_BROKER = {"address": "mqtt:", "echoes": True}
 
 
 def behind_broker(echoing="bdf", lost=""):
-    """A cluster that uses MQTT. Members that are not in `echoing` run an earlier release."""
+    """A cluster that uses MQTT. Members that are not in `echoing` have no broker."""
     world = Cluster(lost)
     for name, record in world.records.items():
         record.address = "mqtt:"
@@ -131,14 +131,10 @@ def test_participants_without_agents_keep_no_worker_out():
 
 
 @pytest.mark.parametrize(("echoing", "verdict"), [("bdf", None), ("d", None), ("", "")])
-def test_members_of_an_earlier_release_are_not_asked_for_an_echo(echoing, verdict):
+def test_members_without_a_broker_are_not_asked_for_an_echo(echoing, verdict):
     world = behind_broker(echoing)
     assert world.verdict("a", **BEHIND_BROKER) == verdict
     assert world.asked() == set(echoing)
-
-
-def test_a_newcomer_of_an_earlier_release_needs_no_echo():
-    assert behind_broker().verdict("a", address="mqtt:") == ""
 
 
 def test_a_lost_member_is_refused_for_a_missing_echo_but_not_for_silent_members():
