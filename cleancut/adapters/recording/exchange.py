@@ -9,7 +9,8 @@ Rules:
       is the only one of its shape in all runs, and follows the same tool call (or, without one, has the same lane).
       Otherwise the request is sent again. Both outcomes are logged.
     * The same holds for an edited list of tools.
-    * The lane is not enough for a changed id.
+    * The lane is not enough for a changed id, except in an adopted turn (`participant.legacy.standing`).
+    * The server's port does not count. An old record has no digest without it, so there the request must have no id.
     * Only complete responses are recorded, so that a replay can get past a failure. Failures are redacted.
     * A stream is forwarded live, but its final event is held back until the response is recorded.
 """
@@ -78,6 +79,9 @@ class Answer(msgspec.Struct, frozen=True):
     tools: tuple[str, ...] | None = None
     """None before release 0.5.0, whose step names covered the tools."""
     timeless_without_tools: str = ""
+    portless: tuple[str, ...] = ()
+    """Releases up to 0.8.0 recorded neither this nor the next."""
+    portless_without_tools: str = ""
 
 
 show_results(_NAME, shown.answer)
@@ -182,9 +186,7 @@ class Exchange:
         )
         if self._error is None and self._head.status < 300:
             if reading.whole:
-                request = self._request
-                digests = request.exact, request.timeless, request.dates
-                return Answer(*digests, self._from, *self._head, body, request.tools, request.timeless_without_tools)
+                return self._answer(self._head, body)
             warn_once(
                 "a model has answered with the status 200, but with an error or only a part of its answer. That is not "
                 "recorded, so a replay sends the request again"
@@ -194,6 +196,22 @@ class Exchange:
         rest = slice(max(0, self._sent), None)
         self._body[rest] = without_keys(body[rest].decode("latin-1"), self._keys).encode("latin-1")
         return None
+
+    def _answer(self, head: Head, body: bytes) -> Answer:
+        request = self._request
+        return Answer(
+            exact=request.exact,
+            timeless=request.timeless,
+            dates=request.dates,
+            origin=self._from,
+            status=head.status,
+            headers=head.headers,
+            body=body,
+            tools=request.tools,
+            timeless_without_tools=request.timeless_without_tools,
+            portless=request.portless,
+            portless_without_tools=request.portless_without_tools,
+        )
 
     # --- called with the step's result ---
 
@@ -215,6 +233,8 @@ class Exchange:
         if not answers.read(answer.headers.get("content-type", ""), answer.body).whole:
             return False
         if answer.exact == self._request.exact or answer.timeless == self._request.timeless:
+            return True
+        if self._differs_only_in_port(answer):
             return True
         earlier = self._turn.run.records.matcher.earlier.values()
         same_shape = sum(
@@ -241,10 +261,21 @@ class Exchange:
             return True
         return False
 
+    def _differs_only_in_port(self, answer: Answer) -> bool:
+        request = self._request
+        if answer.portless:
+            return not set(answer.portless).isdisjoint(request.portless)
+        has_same_tools = answer.tools is None or answer.tools == request.tools
+        return request.may_differ_only_in_port and has_same_tools and answer.dates == request.dates
+
     def _has_same_subject(self, answer: Answer) -> bool:
         """Whether a request from the same origin is certainly not about another order."""
         if self._request.call:
             return True  # it continues from a tool call in an answer that was accepted
+        if self._turn.run.records.adoption is not None:
+            return True  # its release took the id for a random one, and a step may depend on the recorded answer
+        if answer.portless_without_tools:
+            return answer.portless_without_tools == self._request.portless_without_tools
         digest = self._request.timeless_without_tools
         return bool(digest) and digest == answer.timeless_without_tools
 

@@ -66,6 +66,10 @@ class Request(NamedTuple):
     shape: str
     """The same without the port, tools, dates, times and ids."""
     dates: list[str]
+    portless: tuple[str, ...]
+    """`exact` and `timeless` without the port. A local server may get another one at each start."""
+    may_differ_only_in_port: bool
+    """It names a port, and has no id or time that `shape` leaves out."""
     call: str = ""
     """The id of the tool call whose result is the last message, or ""."""
     asked: str = ""
@@ -79,6 +83,7 @@ class Request(NamedTuple):
     """The `shape` of releases before 0.5.0, if it differs."""
     timeless_without_tools: str = ""
     """Empty if it offers no tools."""
+    portless_without_tools: str = ""
 
 
 def goes_to_a_model(url: str, body: bytes, more: re.Pattern[str] | None) -> bool:
@@ -119,6 +124,7 @@ def model_request(url: str, body: bytes, now: datetime) -> Request:
         tools=names,
         shape_with_tools=request.shape,
         timeless_without_tools=rest.timeless,
+        portless_without_tools=rest.portless[1],
     )
 
 
@@ -153,15 +159,19 @@ def _digests(url: str, text: str, now: datetime) -> Request:
         _analyse_piece(piece) if len(piece) <= _PIECE_CHARS_MAX else _analyse_piece.__wrapped__(piece)
         for piece in pieces
     ]
-    without_now = [
+    timeless_pieces = [
         _without_now(piece, now) if has_clock else piece
         for piece, (_, _, has_clock) in zip(pieces, analyses, strict=True)
     ]
+    without_now = "".join(timeless_pieces)
+    shape = "".join([shape for shape, _, _ in analyses])
     return Request(
-        _digest(f"{prefix} {address.port} {rest}"),
-        _digest(f"{prefix} {address.port} {''.join(without_now)}"),
-        _digest(prefix + "".join([shape for shape, _, _ in analyses])),
-        [day for _, dates, _ in analyses for day in dates],
+        exact=_digest(f"{prefix} {address.port} {rest}"),
+        timeless=_digest(f"{prefix} {address.port} {without_now}"),
+        shape=_digest(prefix + shape),
+        dates=[day for _, dates, _ in analyses for day in dates],
+        portless=(_digest(f"{prefix} {rest}"), _digest(f"{prefix} {without_now}")),
+        may_differ_only_in_port=address.port is not None and "\0" not in shape,
     )
 
 
