@@ -1137,9 +1137,16 @@ class Context(WorkflowHints):
 
         Any other check, or one whose turn is over, warns once for each `mistake` and `about`.
         """
-        if check.action is checks.Action.FAILS_TURN and not self.closed:
+        if check.action is not checks.Action.FAILS_TURN or self.closed:
+            warn_once(check.describe(mistake), about)
+        elif not self.waives(check, mistake):
             raise self.fail_turn(check.describe(mistake))
-        warn_once(check.describe(mistake), about)
+
+    def waives(self, check: checks.Check, mistake: str) -> bool:
+        """Internal: whether this mistake gives only a warning, because an earlier release has begun the turn."""
+        from participant.legacy.waivers import waives
+
+        return waives(self, check, mistake)
 
     def fail_turn(self, mistake: str) -> StrictError:
         """Internal: make sure that this context's turn does not commit, and return its error."""

@@ -36,7 +36,7 @@ from protocol.limits import LOG_BATCH_BYTES_MAX, LOG_HEADER_BYTES_MAX
 
 _MAGIC: Final = b"CLCTLOG2"
 _OLD_MAGIC: Final = b"CLCTLOG1"
-"""Magic of the three separate logs of earlier versions (`participant.runtime.persistence.disk.old_logs`)."""
+"""Magic of the three separate logs of earlier versions (`participant.legacy.old_logs`)."""
 _PREFIX: Final = struct.Struct(">8sII")
 _BATCH_MAGIC: Final = b"CLB1"
 _UNSYNCED_MAGIC: Final = b"CLB2"

@@ -150,14 +150,32 @@ class ChangeDetector:
 class StepWatch:
     """Watches an agent's state during one call of a step's function.
 
-    `on_change` gets the names of the step and the field for each in-place change.
+    `on_change` gets the names of the step and the field for each in-place change. With `only_warns`, an assignment
+    does not raise, because an earlier release has begun the turn.
     """
 
-    __slots__ = ("_copies", "_detector", "_finished", "_handler", "_sampled", "_state", "name", "on_change")
+    __slots__ = (
+        "_copies",
+        "_detector",
+        "_finished",
+        "_handler",
+        "_only_warns",
+        "_sampled",
+        "_state",
+        "name",
+        "on_change",
+    )
 
     def __init__(
-        self, state: AgentState, name: str, handler: HandlerActivity, on_change: Callable[[str, str], None]
+        self,
+        state: AgentState,
+        name: str,
+        handler: HandlerActivity,
+        on_change: Callable[[str, str], None],
+        *,
+        only_warns: bool = False,
     ) -> None:
+        self._only_warns = only_warns
         self.on_change = on_change
         self._state = state
         self.name = name
@@ -171,7 +189,7 @@ class StepWatch:
     @property
     def refuses_changes(self) -> bool:
         """Whether a change raises. A task that outlives the step may work for the handler, so it is only warned."""
-        return not self._finished
+        return not (self._finished or self._only_warns)
 
     def read(self, cell: Cell, value: object) -> None:
         """Record that the step has read a working copy."""

@@ -7,8 +7,8 @@ import cleancut.sinks
 import cleancut.testing
 import participant
 from participant.agents.steps.errors import stored_module
-from participant.agents.steps.legacy import compared
 from participant.agents.steps.owners import owner_of
+from participant.legacy.digests import compared
 
 
 def test_public_classes_are_recorded_under_their_released_names():

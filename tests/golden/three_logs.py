@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from participant.legacy.old_logs import take_over_old_logs
 from participant.logs.recovery import LogIdentity
 from participant.runtime.persistence.disk.folder import LocalFolder
-from participant.runtime.persistence.disk.old_logs import take_over_old_logs
 
 GOLDEN = Path(__file__).with_name("three-logs")
 

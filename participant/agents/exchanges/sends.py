@@ -13,7 +13,7 @@ Rules:
       that the deploy has removed, or for an earlier attempt's "failed".
     * Unchanged code that addresses another agent has diverged. It would start a second child for each replay.
     * So has unchanged code that sends other content. It would continue with a value, such as a
-      one-time password, that the receiver has never seen.
+      one-time password, that the receiver has never seen. Only an adopted turn borrows the record.
 
 A *lane* is the handler or one of its asyncio tasks, with a name that stays the same on replay.
 """
@@ -49,6 +49,8 @@ class Send:
     identity: Identity
     id: bytes = b""
     """Assigned by `SendMatcher`."""
+    varies: bool = False
+    """The same code has sent other content under that id."""
 
     @property
     def type(self) -> str:
@@ -63,7 +65,7 @@ class SendMatcher:
         turn: Identifies the agent and its turn.
         records: The sends of earlier runs by id, oldest first.
         has_same_input: Whether a record was made after the same messages and replies that this run has received.
-        refuses_changes: Whether unchanged code must send the same content.
+        is_adopted: An earlier release has begun the turn (`participant.legacy.standing`).
     """
 
     def __init__(
@@ -72,9 +74,9 @@ class SendMatcher:
         records: Mapping[bytes, RecordedRequest],
         has_same_input: Callable[[RecordedRequest], bool],
         *,
-        refuses_changes: bool = False,
+        is_adopted: bool = False,
     ) -> None:
-        self._refuses_changes = refuses_changes
+        self._is_adopted = is_adopted
         self._turn = turn
         self._records = dict(records)
         self._has_same_input = has_same_input
@@ -128,13 +130,14 @@ class SendMatcher:
                     f"the {request.name} to {request.target} has diverged: an earlier attempt sent it to "
                     f"{record.target}. Build names from the workflow's arguments, ctx.uuid() or the result of a step"
                 )
-            if is_same_code and self._refuses_changes:
+            if is_same_code and not self._is_adopted:
                 raise StrictError(
                     checks.CHANGED_SEND.describe(
                         f"the {request.name} to {request.target} has diverged: an earlier run sent other content. "
                         "Build it from the workflow's arguments, ctx.now(), ctx.random or the result of a step"
                     )
                 )
+            send.varies = is_same_code
             del free[send_id]
             self._borrowers[send_id] = send
             return send_id

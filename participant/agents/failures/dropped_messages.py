@@ -54,12 +54,13 @@ def _check_since_first_effect(turn: Turn, ending: str, remedy: str) -> Exception
     dropped = _sent_since(context, next(starts, (0, 0, 0)))
     if not (effects and dropped):
         return None
-    return context.fail_turn(
-        checks.DROPPED_COMPENSATION.describe(
-            f"{turn.handler_name} has {describe_effects(effects)}, and {ending}, which drops {dropped[0]}. Await a "
-            f"call or a step instead, {remedy}. If it should be dropped, send it only at the handler's end"
-        )
+    mistake = (
+        f"{turn.handler_name} has {describe_effects(effects)}, and {ending}, which drops {dropped[0]}. Await a "
+        f"call or a step instead, {remedy}. If it should be dropped, send it only at the handler's end"
     )
+    if context.waives(checks.DROPPED_COMPENSATION, mistake):
+        return None
+    return context.fail_turn(checks.DROPPED_COMPENSATION.describe(mistake))
 
 
 def _effects(turn: Turn) -> Effects:

@@ -60,11 +60,13 @@ class PlainAttributes:
             now = getattr(self._agent, name, None)
             if now is before or not is_plain_default(now) or now == before:
                 continue
-            setattr(self._agent, name, before)
             mistake = (
                 f"agent {context.self_id} has changed self.{name}, but {self._mistakes[name]}. "
                 "If it is only a cache, start its name with _"
             )
+            if context.waives(checks.CHANGED_ATTRIBUTE, mistake):
+                continue
+            setattr(self._agent, name, before)
             raise context.fail_turn(checks.CHANGED_ATTRIBUTE.describe(mistake))
 
 
@@ -75,17 +77,20 @@ def check_assignments(context: Context, message_type: str, before: dict[str, obj
     agent = context.host.agent
     attributes = vars(agent)
     lost = [name for name in tuple(attributes) if _is_lost(agent, name, before)]
+    if not lost:
+        return
+    mistake = (
+        f"kind {agent.kind}: a handler has set self.{lost[0]}, which is no field, so a restart loses it. "
+        f"Declare it in the class, as {lost[0]} = value(...). If it is only a cache, start its name with _"
+    )
+    if context.waives(checks.UNDECLARED_ATTRIBUTE, mistake):
+        return
     for name in lost:  # so that a retry finds the mistake again
         if name in before:
             attributes[name] = before[name]
         else:
             del attributes[name]
-    for name in lost:
-        mistake = (
-            f"kind {agent.kind}: a handler has set self.{name}, which is no field, so a restart loses it. "
-            f"Declare it in the class, as {name} = value(...). If it is only a cache, start its name with _"
-        )
-        context.report_mistake(checks.UNDECLARED_ATTRIBUTE, mistake)
+    context.report_mistake(checks.UNDECLARED_ATTRIBUTE, mistake)
 
 
 def _is_lost(agent: Agent, name: str, before: dict[str, object]) -> bool:

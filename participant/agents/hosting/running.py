@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
+from participant.agents.replay.history import Standing
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch, describe_change
@@ -87,12 +88,16 @@ def watched(
         return call()
     state = context.host.state
     on_change = partial(_fail_for_change, context, step)
-    return StepWatch(state, step.name, context.run.sequencer, on_change).around(call, arguments)
+    is_adopted = context.run.top.history.standing is Standing.ADOPTED
+    watch = StepWatch(state, step.name, context.run.sequencer, on_change, only_warns=is_adopted)
+    return watch.around(call, arguments)
 
 
 def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str) -> None:
     """Fail the turn, and note the change in the step's outcome, since a retry would skip the step and commit."""
     assert context.run is not None, "a step was started"
+    if context.waives(checks.CHANGE_IN_STEP, describe_change(culprit, context.self_id, field)):
+        return
     if not context.closed or context.run.top.ended_uncommitted:
         step.state_change = _change_prefix(context) + field
     if not context.closed:

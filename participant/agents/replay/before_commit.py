@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from participant.agents.replay.history import Page, decode_page, encode
+from participant.agents.replay.history import Page, Standing, decode_page, encode
 from participant.agents.steps.identity import Identity, Match, compare
 from participant.agents.steps.owners import is_another
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, Position
@@ -83,6 +83,8 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """The number of commits after which the message last became a dead letter."""
     watched: dict[str, WatchedField] = {}
     """What its retry compares, by field name (`participant.agents.failures.overtaken`)."""
+    has_old_effects: bool = False
+    """Some side effects may have the old identities of an adopted turn (`participant.legacy.adoption`)."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""
@@ -127,10 +129,20 @@ def pass_on(host: MailboxHost, turn_id: bytes, entry: FinishedStep | None) -> No
         host.journals.setdefault(turn_id, {})[BEFORE_COMMIT] = replace(entry, message_id=turn_id)
 
 
-def to_entry(before: BeforeCommit, turn_id: bytes, earlier: FinishedStep | None) -> FinishedStep:
+def to_entry(
+    before: BeforeCommit, turn_id: bytes, earlier: FinishedStep | None, standing: Standing | None = None
+) -> FinishedStep:
     """Encode the journal entry that replaces `earlier`. An empty one ends the inheritance."""
-    page = b"" if before == BeforeCommit() else encode(Page(0, 0, 0, 0, [], [], [], before_commit=encode(before)))
+    standing = standing_in(earlier) if standing is None else standing
+    page = b""
+    if before != BeforeCommit():
+        page = encode(Page(0, 0, 0, 0, [], [], [], before_commit=encode(before), standing=standing))
     return FinishedStep(turn_id, *BEFORE_COMMIT[:3], "done", page, "", b"", "", sent=earlier.sent if earlier else b"")
+
+
+def standing_in(entry: FinishedStep | None) -> Standing:
+    """Return the standing of the turn that has written the journal entry."""
+    return Standing.OWN if entry is None or not entry.result else decode_page(entry.result).standing
 
 
 def from_entry(entry: FinishedStep | None) -> BeforeCommit:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from participant.agents.failures.failed_steps import round_of
-from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, decode_page, decode_traits
+from participant.agents.replay.history import Page, RecordedCall, ReplayHistory, Standing, decode_page, decode_traits
 from participant.agents.replay.late_answers import is_late
 from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.matching import Matcher
@@ -60,6 +60,9 @@ class EarlierRuns(msgspec.Struct):
     """Journal positions, indexed by kind, name, intent, and whether the call had a key."""
     event_count: int = 0
     """The number of replay events that earlier runs recorded."""
+    standings: set[Standing] = set()
+    """Those that their pages and claims name."""
+    has_script: bool = False
 
 
 def read_earlier(
@@ -69,7 +72,7 @@ def read_earlier(
     pages = decode_pages(step.result for step in journal.values() if step.kind == REPLAY_HISTORY)
     in_ledger = decode_pages(entry.result for entry in entries if entry.kind is Kind.REPLAY_HISTORY)
     history = ReplayHistory(pages, in_ledger, failures, past)
-    earlier = EarlierRuns(event_count=len(history.events))
+    earlier = EarlierRuns(event_count=len(history.events), standings={page.standing for page in (*pages, *in_ledger)})
     known = {record.position: record for record in history.calls}
     finished = {step.position: step.intent for step in journal.values() if step.kind in _OWN_RECORDS}
     by_order = False  # set if a call was recorded without traits, and so can be matched only by its order
@@ -96,8 +99,10 @@ def read_earlier(
             finished.setdefault(position, entry.intent)
         if not entry.traits:
             by_order = by_order or position not in known
+            earlier.standings.add(Standing.UNKNOWN)
             continue
         record = claims[position] = RecordedCall(position, entry.intent, decode_traits(entry.traits))
+        earlier.standings.add(record.traits.standing)
         history.failures = max(history.failures, record.traits.failed_attempts)
         is_answer = entry.kind is Kind.QUESTION and entry.state is State.DONE
         if record.traits.line and position not in known:
@@ -109,6 +114,7 @@ def read_earlier(
         elif entry.kind is Kind.STEP and entry.state is not State.FAILED and _is_displaced(record, known[position]):
             known[position] = _describing(record, known[position])
             history.calls.append(known[position])
+    earlier.has_script = bool(history.lines or earlier.only_claimed)
     earlier.ranks = {position: (rank, intent) for rank, (position, intent) in enumerate(finished.items())}
     earlier.ended.update(finished, ((CALL, "", 0, step.key) for step in journal.values() if _has_answer(step)))
     raised = {position: known[position].intent for position in history.errors.keys() & known.keys()}

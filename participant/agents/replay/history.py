@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections import Counter
 from copy import copy
+from enum import IntEnum
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
@@ -63,6 +64,17 @@ def next_history_digest(past: int, message: Envelope) -> int:
 def is_about(seconds: float, recorded: float) -> bool:
     """Whether a timer is as long as a recorded one. A duration comes from two clock readings, so it varies a little."""
     return abs(seconds - recorded) <= 0.005 + recorded / 10
+
+
+class Standing(IntEnum):
+    """Which rules a turn follows (`participant.legacy.standing`). The values are stored."""
+
+    UNKNOWN = 0
+    """Releases up to 0.8.0 recorded none."""
+    OWN = 1
+    """It has had all checks from its start."""
+    ADOPTED = 2
+    """An earlier release has begun it without a script."""
 
 
 class RecordedTimeout(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -121,6 +133,10 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """For an adapter's tool: the call's id in the transcript. Releases up to 0.7.0 record none."""
     only_runs_agents: bool = False
     """The tool may be called again, until it takes the step `participant.agents.steps.interrupted.MAY_ACT`."""
+    standing: Standing = Standing.UNKNOWN
+    """That of its turn. A sequential handler writes no page that could say so."""
+    new_identity: bytes = b""
+    """In an adopted turn: an encoded `participant.legacy.adoption.NewIdentity`."""
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -198,6 +214,7 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     """Only in the page that `participant.agents.replay.before_commit` writes."""
     script: ScriptPage | None = None
     """A page without one ends the script, because a run without a script may have taken another path."""
+    standing: Standing = Standing.UNKNOWN
 
 
 class _Written:
@@ -290,6 +307,8 @@ class ReplayHistory:
         self.loaded_lines: Container[Line] = ()
         self.script_origin: Origin | None = None
         """None if the turn has no script."""
+        self.standing = Standing.OWN
+        """Set by the run that loads the history."""
         self.is_code_accepted = False
         """Whether an operator has accepted the code of this run (`participant.agents.replay.acceptance`)."""
         self._journal = _Written()
@@ -604,12 +623,12 @@ class ReplayHistory:
         written.stale = False
         requests = list(islice(self.requests.items(), written.requests, None))
         written.requests = len(self.requests)
-        page = Page(self.pages, self.failures, self._past, first, *new, reads, failed_calls, self.patches, requests)
-        if self.script_origin is None:
-            return encode(page)
-        script = ScriptPage(self.script_origin, written.lines, stored.lines[written.lines :])
-        written.lines = len(stored.lines)
-        return encode(msgspec.structs.replace(page, script=script))
+        script = None
+        if self.script_origin is not None:
+            script = ScriptPage(self.script_origin, written.lines, stored.lines[written.lines :])
+            written.lines = len(stored.lines)
+        contents = first, *new, reads, failed_calls, self.patches, requests
+        return encode(Page(self.pages, self.failures, self._past, *contents, script=script, standing=self.standing))
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:

@@ -28,6 +28,8 @@ class Line(msgspec.Struct, array_like=True, gc=False, eq=False):
     """The replay events since the line before it, in any lane. Without them, the run would not have come here."""
     replies: tuple[tuple[Position, int], ...] = ()
     """The checksums of the replies and messages that have come since the line before it."""
+    varies: bool = False
+    """In an adopted turn: the same code has asked with other values or another length, so these are not compared."""
 
 
 class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):

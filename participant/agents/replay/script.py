@@ -15,6 +15,8 @@ Rules:
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
       there, and so does an operator's decision. The matcher of steps then decides alone.
+    * The script of an adopted turn (`participant.legacy.standing`) holds only edited code. Its release let a sleep or a
+      send be random. If the same code asks with another length or other values, those are not compared again.
 
 A sequential handler writes no page of its history. So a step's claim names its line, and restores that after a crash.
 """
@@ -30,7 +32,7 @@ from msgspec.structs import replace
 
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.binding import Facts, Moment, Sort, binds
-from participant.agents.replay.history import LIMIT, PAUSE
+from participant.agents.replay.history import LIMIT, PAUSE, Standing
 from participant.agents.replay.lines import Line, Origin
 from participant.agents.steps.identity import Match, compare_values, decode_identity
 from participant.effects.entries import Kind
@@ -189,6 +191,11 @@ class Script:
         """Whether other code has written the script."""
         return self._facts["edited"]
 
+    @property
+    def is_lenient(self) -> bool:
+        """Whether the run may leave the script, because its code has written it for an adopted turn."""
+        return self._history.standing is Standing.ADOPTED and not self.is_edited
+
     def has_lines_after_wait(self) -> bool:
         """Whether a lane's latest request is a wait or a call that an earlier run has got past."""
         latest = {line.lane: line.sort for line in self._reached}
@@ -233,6 +240,9 @@ class Script:
                 recorded = next((other for other in lines if _is_same(other, line)), None)
             elif _fits(lines[0], line):
                 recorded = lines[0]
+            elif self.is_lenient and lines[0].name == line.name:
+                recorded = lines[0]
+                line.varies = True
             else:
                 is_omitted = not _is_same(lines[0], line) and any(_is_same(later, line) for later in lines)
                 return Departure(lines[0], line, is_omitted)
@@ -317,6 +327,9 @@ class Script:
         self._reached[recorded] = None
         self.lines_left -= 1
         line.position = recorded.position
+        if line.varies:
+            recorded.varies = True
+            self._history.replace_lines(self._history.lines)
         # Another lane may have been the first to follow an expiry this time. This line still does not precede it.
         line.after += tuple(event for event in recorded.after if event[0] == LIMIT and event not in line.after)
         # A crash loses events, and an edit may add or remove a repeatable step.
@@ -398,6 +411,8 @@ def _fits(recorded: Line, line: Line) -> bool:
 
 
 def _is_same(recorded: Line, line: Line) -> bool:
+    if recorded.varies:
+        return recorded.name == line.name
     slack = _TIMEOUT_SLACK_SECONDS if line.name == TIMEOUT else 0.0
     if recorded.name != line.name or abs(recorded.seconds - line.seconds) > slack:
         return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.steps.identity import Match, decode_identity
-from participant.agents.steps.legacy import compare_with_legacy
+from participant.legacy.digests import compare_with_legacy
 
 if TYPE_CHECKING:
     from collections.abc import Callable

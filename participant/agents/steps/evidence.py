@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Protocol
 from participant.agents.steps import verdicts
 from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.comparison import match_of
-from participant.agents.steps.identity import NOTHING, UNREADABLE, Match
+from participant.agents.steps.identity import NOTHING, Match
 from participant.agents.steps.rules import REFUSE, StepCall
 from participant.agents.steps.verdicts import Difference, Evidence, Verdict, difference_of
 from participant.effects.entries import intent_digest
@@ -30,14 +30,6 @@ class Past(Protocol):
         """Whether the running code has made a record."""
         ...
 
-    def has_same_input(self, traits: Traits) -> bool:
-        """Whether a record was made from the same state, message and replies."""
-        ...
-
-    def is_harmless(self, record: RecordedCall) -> bool:
-        """Whether a recorded step, with all its nested steps, may run again under a new id."""
-        ...
-
     def has_succeeded(self, position: Position) -> bool:
         """Whether a recorded call has a result."""
         ...
@@ -55,10 +47,7 @@ def examine(past: Past, call: Call, record: RecordedCall | None) -> Verdict:
         return verdicts.judge(evidence)
     recorded = matcher.identity_of(record)
     evidence.difference = _difference(record, recorded, call)
-    if evidence.difference is Difference.BOUND_VALUES:
-        evidence.keeps_order = matcher.keeps_order(record, call)
-        _add_bound_values(evidence, past, call, record)
-    elif evidence.difference is Difference.ARGUMENTS and call.identity.place is not None:
+    if evidence.difference is Difference.ARGUMENTS and call.identity.place is not None:
         # A harmless step that took no record would run again, which sends a reworded notice twice.
         evidence.keeps_order = call.harmless or matcher.keeps_order(record, call)
         evidence.is_declared = _is_declared(call, record, recorded)
@@ -69,14 +58,13 @@ def examine(past: Past, call: Call, record: RecordedCall | None) -> Verdict:
 
 
 def take(matcher: Matcher, call: Call, record: RecordedCall, verdict: Verdict) -> None:
-    """Give a call the record that one of rows 1 to 4 has awarded it."""
+    """Give a call the record that row 1, 2 or 4 has awarded it."""
     if verdict is Verdict.EDITED:
         call.diverged = "replay"
         if isinstance(call, StepCall):
             call.runs_if_different = False
         matcher.take_edited(call, record)
     else:
-        call.ignores_bound_values = verdict is Verdict.INCIDENTAL
         matcher.match_by_position(call, among=[record])
 
 
@@ -113,21 +101,3 @@ def _default_intent(call: Call) -> bytes:
         return intent_digest(encoded_intent("", call.name, (call.arguments, call.keywords)))
     except Unsavable:
         return b""
-
-
-def _add_bound_values(evidence: Evidence, past: Past, call: Call, record: RecordedCall) -> None:
-    recorded = past.matcher.identity_of(record)
-    bound = call.bound_values if isinstance(call, StepCall) else None
-    if bound is None or recorded is None or call.identity is None:
-        return
-    if UNREADABLE in (recorded.bound, call.identity.bound):
-        return  # row 5 could not notice a wrong guess
-    if call.repeatable or (call.harmless and not past.is_harmless(record)):
-        return  # it needs no guess: it accepts any record, or runs again and has its nested steps compared
-    evidence.has_arguments = bound.is_beside_arguments
-    # The hidden values of an ``intent=`` are among the bound ones.
-    evidence.compares_objects = bound.compares_objects or call.declares_intent
-    if recorded.situation:
-        evidence.is_unchanged = recorded.situation == call.identity.situation
-    elif past.matcher.has_ended(record):  # release 0.5.0 recorded no situation
-        evidence.is_unchanged = past.is_current(record.traits) and past.has_same_input(record.traits)

@@ -23,7 +23,6 @@ from participant.agents.failures.policies import Retry, check_retry
 from participant.agents.scheduling.schedules import NS_PER_SECOND, duration_ns
 from participant.agents.steps.arguments import encoded_intent, encoded_key, is_distinctive
 from participant.agents.steps.codec import Codec
-from participant.agents.steps.legacy import compared
 from participant.agents.steps.owners import owner_of
 from participant.agents.steps.results import schema_of_result, unsavable_class
 from participant.agents.steps.rules import (
@@ -46,6 +45,7 @@ from participant.agents.steps.rules import (
 )
 from participant.agents.steps.spec import NO_SPEC, StepSpec, spec_of
 from participant.effects.entries import Kind, intent_digest, shown_arguments
+from participant.legacy.digests import compared
 from participant.state.encoding.lenient import encode_equal
 from participant.state.encoding.schema import Schema, type_name
 from protocol import checks

@@ -1,11 +1,20 @@
 """The one rule that decides which record a replayed call gets. No I/O.
 
-No rule can tell a rotated key from the next payee when both sit in a closure. So users say whom they pay in an
-argument, and in a workflow in ``intent=``. For other programs `judge` weighs the evidence, and where that runs out it
-prefers a stop to a wrong receipt.
+=  ============================================================  ================================================
+   a replayed call                                               result
+=  ============================================================  ================================================
+1  equals a record                                               It takes that record, in any order.
+2  differs only in a fresh value, or in an object that cannot    It takes the next such record.
+   be compared
+4  has other arguments, in a workflow, after a deploy            It keeps its finished record, unless it has
+                                                                 ``intent=`` or ``diverged=``.
+5  may be the real owner of a record that another call has got   The turn stops.
+6  differs in any other way                                      It has diverged.
+=  ============================================================  ================================================
 
-The rows are those of the table in ``docs/reference/lower-levels.md``. Row 7 concerns calls without a record in their
-own turn, so `participant.agents.replay.before_commit` applies it before a call gets here.
+A script holds an edited call before it gets here. So row 4 serves only nested steps, accepted code, and the first
+replay of an adopted turn. Row 3 exists only for adopted turns (`participant.legacy.adoption`). Row 7 concerns calls
+without a record in their own turn (`participant.agents.replay.before_commit`).
 
 `participant.agents.steps.evidence` gathers the evidence for steps, questions, tools and nested runs, and
 `participant.runtime.execution.edits.edited_calls` for calls to other agents.
@@ -32,12 +41,11 @@ class Difference(Enum):
 
 
 class Verdict(Enum):
-    """The values are the numbers of the rows. With 1 to 4, the call takes the record."""
+    """The values are the numbers of the rows. With 1, 2 and 4, the call takes the record."""
 
     NEW = 0
     EQUAL = 1
     SIMILAR = 2
-    INCIDENTAL = 3
     EDITED = 4
     CONTESTED = 5
     DIVERGED = 6
@@ -52,10 +60,6 @@ class Evidence(msgspec.Struct, kw_only=True):
     """It fits a record better than the call that took it (`participant.agents.steps.rivals`)."""
     keeps_order: bool = False
     """The run has not skipped the record, and no later one fits better."""
-    has_arguments: bool = False
-    compares_objects: bool = False
-    is_unchanged: bool = False
-    """The code, the state and the replies are the same as when the record was made."""
     follows_deploy: bool = False
     is_finished: bool = False
     is_between_same_waits: bool = False
@@ -76,20 +80,10 @@ def judge(evidence: Evidence) -> Verdict:
             return Verdict.EQUAL
         case Difference.VARIABLES:  # row 2
             return Verdict.SIMILAR
-        case Difference.BOUND_VALUES if evidence.keeps_order and is_incidental(evidence):  # row 3
-            return Verdict.INCIDENTAL
         case Difference.ARGUMENTS if evidence.keeps_order and is_edit(evidence):  # row 4
             return Verdict.EDITED
         case _:  # row 6
             return Verdict.DIVERGED
-
-
-def is_incidental(evidence: Evidence) -> bool:
-    """Whether another ``self`` or closure is taken for a rotated key or a temporary folder."""
-    if evidence.compares_objects:
-        return False
-    # Without arguments, only the bound values can say whom it pays.
-    return evidence.has_arguments and evidence.is_unchanged
 
 
 def is_edit(evidence: Evidence) -> bool:

@@ -24,6 +24,7 @@ from participant.agents.steps.interrupted import (
 from participant.effects.documents import MARKS_SEARCHED, Marks, cursor, shown_effect, shown_question, standing
 from participant.effects.entries import Kind, State, plain_name
 from participant.effects.ledger import EffectLedger, decode_changes
+from participant.legacy.old_logs import old_batches
 from participant.logs import inputs
 from participant.logs.later_input import InputFilter, cuts_in, later_inputs
 from participant.logs.parts import PartName
@@ -33,7 +34,6 @@ from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecor
 from participant.runtime.offline.stored_rows import RowRecords, StoredRows
 from participant.runtime.persistence.disk.folder import OWNER_NAME, read_redirect, refuse_newer_format, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles
-from participant.runtime.persistence.disk.old_logs import old_batches
 from participant.runtime.persistence.disk.turn_base import BASE_NAME
 from participant.runtime.persistence.ledgers.archiver import ARCHIVE_FILE
 from participant.runtime.persistence.ledgers.local_ledger import NAME_FILE

@@ -18,6 +18,7 @@ import msgspec
 
 from participant.effects.coverage import SHARED
 from participant.effects.ledger import RetentionClass
+from participant.legacy.old_logs import joined, take_over_old_logs
 from participant.logs.input_summary import SUMMARY_NAME
 from participant.logs.parts import PartName, RecordRun, WriterId
 from participant.logs.recovery import LogIdentity
@@ -27,7 +28,6 @@ from participant.runtime.persistence.disk import processes
 from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 from participant.runtime.persistence.disk.folder import OWNER_NAME, LocalFolder, LogRedirect, read_redirect, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles
-from participant.runtime.persistence.disk.old_logs import joined, take_over_old_logs
 from participant.runtime.persistence.disk.turn_base import BASE_NAME
 from participant.runtime.persistence.folder_owner import earlier_owners, owners_of
 from participant.runtime.persistence.ledgers.local_ledger import CLUSTER_FILE, COPY_FILE, NAME_FILE

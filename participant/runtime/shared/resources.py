@@ -202,7 +202,7 @@ def _open_log(
     last_writer = folder.highest()
     identity = LogIdentity(config.cluster, config.participant_id)
     if any(map(folder.has, OLD_LOG_NAMES)):
-        from participant.runtime.persistence.disk.old_logs import take_over_old_logs
+        from participant.legacy.old_logs import take_over_old_logs
         from participant.runtime.persistence.disk.turn_base import BASE_NAME
 
         take_over_old_logs(folder, identity, input_bytes_max=config.input_log_bytes_max, turn_base=BASE_NAME)

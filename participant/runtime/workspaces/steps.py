@@ -21,11 +21,11 @@ from blake3 import blake3
 
 from participant.agents.steps.arguments import replace_text
 from participant.agents.steps.heuristics.forms import bound_values
-from participant.agents.steps.legacy import values_bound_to
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import NotDone, StepCall, finished_of
 from participant.agents.steps.spec import spec_of
 from participant.effects.entries import intent_digest, plain_name
+from participant.legacy.digests import values_bound_to
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.workspaces import ignored_inputs

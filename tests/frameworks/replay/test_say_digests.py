@@ -7,7 +7,7 @@ import pytest
 from cleancut import Agent, Context, Say, handler
 from cleancut.testing import Cluster
 from participant.agents.steps.arguments import encoded_intent
-from participant.agents.steps.legacy import without_empty_parts
+from participant.legacy.digests import without_empty_parts
 from participant.runtime.execution.replay import records
 
 

@@ -71,6 +71,8 @@ class ExactReplay:
         """Report what the running task asks for. Raises `asyncio.CancelledError` if the turn is held."""
         request = self._new_request(sort, name, values, seconds)
         self._once_loaded(partial(self._report, request))
+        if request.line.varies:
+            self._warn_of_departure(request.line)
         return request.line
 
     def _new_request(self, sort: Sort, name: str, values: Fingerprint | None, seconds: float = 0.0) -> Requested:
@@ -172,10 +174,29 @@ class ExactReplay:
             return
         for effect in sequencer.report(event):
             assert isinstance(effect, Halt), "these events have no other effect"
-            if not self._leave_if_accepted(effect.departure.wanted):
+            if self.script is not None and self.script.is_lenient:
+                self._warn_of_departure(effect.departure.recorded)
+                sequencer.report(Accepted(effect.departure.wanted))
+            elif not self._leave_if_accepted(effect.departure.wanted):
                 self._hold(self._explain(effect.departure, wanted))
+        if self._run.records.adoption is not None:
+            self._save_adoption()
         if self.after_replay is not None and not (self._is_held or self.is_behind):
             self.after_replay()
+
+    def _save_adoption(self) -> None:
+        """Write an adopted turn's script without waiting for its next side effect, so that it binds the next deploy."""
+        run = self._run
+        if run.history.due and run.history.lines and not (self._is_held or run.has_threads):
+            run.store.persist_soon(durable=True)
+
+    def _warn_of_departure(self, line: Line) -> None:
+        context = self._run.context
+        mistake = (
+            f"{line.name} of {context.self_id} differs from run to run. Let it depend only on state, messages, "
+            "ctx.now(), ctx.random and the results of steps"
+        )
+        context.waives(checks.EXACT_REPLAY, mistake)
 
     def _leave_if_accepted(self, wanted: Line | None) -> bool:
         """End the script, if an operator has accepted this code. Return whether the run may continue."""

@@ -16,10 +16,10 @@ from participant.agents.calls.errors import Rejected, repairable
 from participant.agents.replay.history import identity_in
 from participant.agents.steps.comparison import match_of
 from participant.agents.steps.identity import Match
-from participant.agents.steps.legacy import legacy_encoding, legacy_intents
 from participant.agents.steps.nested import InnerContext, top_of
 from participant.agents.steps.rules import Parking, StepCall
 from participant.effects.entries import Entry, InputDecisions, plain_name
+from participant.legacy.digests import legacy_encoding, legacy_intents
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL
 

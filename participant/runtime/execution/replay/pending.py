@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.steps.rules import TruthTest, TurnSteps
 from participant.runtime.execution.replay.unawaited import Unawaited, describe_operation
+from protocol import checks
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -128,19 +129,33 @@ async def _guarded(
     context: Context, calls: TurnSteps, coroutine: Coroutine[Any, Any, Any], earlier: list[Any]
 ) -> object:
     """Run an operation, unless it may depend on a truth test. `earlier` has the coroutines tested before it."""
+    suspects: list[TruthTest] = []
     try:
         for _ in range(_START_ITERATIONS):
             open_tests = (test for test in calls.truth_tests if test.is_open)
-            if not any(test.coroutine in earlier or test.proxy() is None for test in open_tests):
+            suspects = [test for test in open_tests if test.coroutine in earlier or test.proxy() is None]
+            if not suspects:
                 break
             await asyncio.sleep(0)
         else:
-            calls.fail_if_not_awaited(context.self_id)
+            if not _is_waived(context, suspects):
+                calls.fail_if_not_awaited(context.self_id)
         if calls.broken is not None:
             raise calls.broken
         return await coroutine
     finally:
         coroutine.close()
+
+
+def _is_waived(context: Context, suspects: list[TruthTest]) -> bool:
+    """An earlier release let the turn continue while it could still await the tested coroutines."""
+    if any(test.proxy() is None for test in suspects):
+        return False
+    mistake = (
+        f"agent {context.self_id}: {suspects[0].description} was used as a condition without `await`, and counted as "
+        "true. Await it first, or test `is not None`"
+    )
+    return context.waives(checks.MISSING_AWAIT, mistake)
 
 
 def _others_open(tests: tuple[TruthTest, ...], new: TruthTest) -> list[TruthTest]:

@@ -8,10 +8,13 @@ from msgspec.structs import replace
 
 from participant.agents.replay import before_commit
 from participant.agents.replay.before_commit import BeforeCommit, Repetition, SideEffect
+from participant.agents.replay.history import Standing
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
 from participant.agents.steps.rules import AskCall, Call, StepCall, outcome_of
 from participant.effects.entries import Kind, took_effect
+from participant.runtime.execution.replay.identities import identify_again
 from participant.state.held import has_changed
+from protocol import checks
 from protocol.calls import CALL, decode_note
 from protocol.errors import LocalProtocolError
 
@@ -39,6 +42,7 @@ class RestartedHandler:
         before = before_commit.from_entry(entry)
         self._effects = list(before.effects)
         """The committed side effects that it has not reached again."""
+        self._has_old_effects = before.has_old_effects or before_commit.standing_in(entry) is not Standing.OWN
         self._questions = before.questions
         self._passed_records = before.passed_records
         self._undecided = 0
@@ -53,20 +57,32 @@ class RestartedHandler:
         """Like `guard`, for any step or question."""
         if isinstance(call, AskCall) and (identity := call.identity) is not None:
             call.is_asked_again = any(compare(old, identity) is not Match.DIFFERENT for old in self._questions)
+
+        def has_record() -> bool:
+            if run.records.adoption is not None:
+                run.records.adoption.prepare(call)
+            return run.records.matcher.has_record_for(call)
+
         if not isinstance(call, StepCall) or call.key or call.repeatable or call.identity is None:
-            return self.guard_other(run, has_record=lambda: run.records.matcher.has_record_for(call), start=start)
+            return self.guard_other(run, has_record=has_record, start=start)
 
         def result_of(outcome: FinishedStep) -> object:
             result = outcome_of(outcome, call.result, run.context.self_id)
             return result if call.codec is None else call.codec.decode(result)
 
-        return self.guard(
-            run,
-            SideEffect(call.name, call.owner, "", call.identity),
-            has_record=lambda: run.records.matcher.has_record_for(call),
-            start=start,
-            result_of=result_of,
-        )
+        effect = SideEffect(call.name, call.owner, "", call.identity)
+        if call.bound_values is not None and not any(old.match(effect) for old in self._effects):
+            effect = self._as_adopted(run, call, effect)
+        return self.guard(run, effect, has_record=has_record, start=start, result_of=result_of)
+
+    def _as_adopted(self, run: HandlerRun, call: StepCall, effect: SideEffect) -> SideEffect:
+        """Read a step as an adopted turn would have committed it. Its side effects outlive the adoption."""
+        if not self._has_old_effects:
+            return effect
+        from participant.legacy.adoption import LEVEL_0
+
+        identity, _ = identify_again(run.context, run.records, call, LEVEL_0)
+        return replace(effect, identity=identity)
 
     def guard_other(
         self, run: HandlerRun, *, has_record: Callable[[], bool], start: Callable[[], Coroutine[Any, Any, Any]]
@@ -140,11 +156,16 @@ class RestartedHandler:
     async def _judge(self, run: HandlerRun, committed: SideEffect) -> Repetition:
         await _until_idle(run)  # concurrent tasks first reach their own records
         context = run.context
-        return before_commit.judge_repetition(
-            committed,
-            something_else_came_next=self.has_passed_records(run),
-            has_read_committed=context.has_read_committed,
+        has_passed_records = self.has_passed_records(run)
+        verdict = before_commit.judge_repetition(
+            committed, something_else_came_next=has_passed_records, has_read_committed=context.has_read_committed
         )
+        # An earlier release let a loop of equal steps continue. Without any sign of a loop, that could pay twice.
+        follows_records = not has_passed_records and bool(run.records.earlier.event_count or run.history.sleeps())
+        if verdict is Repetition.STOP and (committed.in_loop or follows_records):
+            mistake = f"agent {context.self_id} repeats {committed.name} after a commit. In a loop, read ctx.committed"
+            return Repetition.RUN if context.waives(checks.REPEATED_COMMIT, mistake) else verdict
+        return verdict
 
     def has_passed_records(self, run: HandlerRun) -> bool:
         """Whether an earlier run continued from the commit with a call that this one has not reached."""
@@ -194,6 +215,7 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
     # A run that follows a commit has inherited its own code version.
     if run.follows_commit and not (effects or run.history.patches or run.restarted):
         return inherited
+    inherited_standing = before_commit.standing_in(inherited)
     before = before_commit.from_entry(inherited)
     patches = before.patches | {name: answer.is_new for name, answer in run.history.patches.items()}
     passed_records = run.restarted is not None and run.restarted.has_passed_records(run)
@@ -201,14 +223,21 @@ def entry_after_commit(run: HandlerRun, inherited: FinishedStep | None) -> Finis
     after = before.extended(effects, passed_records=passed_records, saves_progress=saves_progress)
     if effects:
         after = replace(after, questions=(*before.questions, *_questions(run.records))[: before_commit.EFFECTS_MAX])
-    after = replace(after, patches=patches, code_version=run.records.code_version)
+    standing = run.history.standing
+    has_old_effects = before.has_old_effects or {standing, inherited_standing} != {Standing.OWN}
+    is_edited = before.code_version not in {0, run.records.code_version}
+    if standing is Standing.ADOPTED and (is_edited or run.records.has_other_code):
+        standing = Standing.OWN  # otherwise an endless loop would stay adopted for ever
+    after = replace(after, patches=patches, code_version=run.records.code_version, has_old_effects=has_old_effects)
     if run.restarted is not None:
         loops = [effect for effect in after.effects if effect.in_loop]
         unreached = [call for call in _unreached_calls(run.records) if not any(effect.match(call) for effect in loops)]
         if unreached:
             after = replace(after.extended(unreached, passed_records=True, saves_progress=False), passed_records=True)
         run.restarted.committed(after, unreached)
-    return inherited if after == before else before_commit.to_entry(after, run.context.turn_id, inherited)
+    if (after, standing) == (before, inherited_standing):
+        return inherited
+    return before_commit.to_entry(after, run.context.turn_id, inherited, standing)
 
 
 def _unreached_calls(records: RunRecords) -> Iterator[SideEffect]:

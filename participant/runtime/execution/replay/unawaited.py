@@ -44,6 +44,8 @@ class Unawaited(msgspec.Struct):
         mistake = (
             f"{subject} {kind}: {describe_operation(self.operation)} was never awaited, so it has not run. Add `await`"
         )
+        if context.waives(checks.DROPPED_STEP, mistake):
+            return
         warn_once(mistake)
         calls.never_awaited = calls.never_awaited or context.fail_turn(checks.DROPPED_STEP.describe(mistake))
         # An enclosing step must fail too, or a retry would get past the mistake with its recorded result.

@@ -26,7 +26,6 @@ from participant.agents.replay.events import PersonAsked
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
-from participant.agents.steps.legacy import legacy_encoding
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.options import StepOptions, ask_call, step_call
 from participant.agents.steps.rules import AskCall, Call, StepCall, StepUndecided, TurnSteps, outcome_of
@@ -62,6 +61,7 @@ from participant.effects.entries import (
     took_effect,
 )
 from participant.effects.ledger import Claimed, Known
+from participant.legacy.digests import legacy_encoding
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.patches import was_asked_without_patch
 from participant.runtime.execution.replay.run import HandlerRun, run_of

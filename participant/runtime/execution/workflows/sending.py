@@ -29,6 +29,7 @@ from participant.agents.steps.rules import EVERYTHING, Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
 from participant.state.strict import StrictError
+from protocol import checks
 from protocol.calls import CALL, CHILD, CallNote, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, FinishedStep, encode_sent
@@ -62,7 +63,7 @@ class Sender:
             context.turn_id + host.id_bytes,
             records,
             run.records.has_same_input,
-            refuses_changes=True,
+            is_adopted=run.records.adoption is not None,
         )
         self._contents: dict[Send, Envelope | bytes] = {}
         """The message or payload of each send that this run has not released."""
@@ -137,10 +138,11 @@ class Sender:
     def _add(self, name: str, target: str, identity: Identity, content: Envelope | bytes) -> Send:
         run = self._run
         records = run.records
+        line = None
         if run.exact is not None:
             kind, _, what = name.partition(" ")
             line_name = f"the send of {what} to {target}" if kind == SEND else f"the output to {target}"
-            run.exact.request(Sort.SEND, line_name, identity.arguments)
+            line = run.exact.request(Sort.SEND, line_name, identity.arguments)
         request = RecordedRequest(
             target,
             name,
@@ -163,6 +165,13 @@ class Sender:
                 self._guard.edits.depart("skips an earlier wait")  # a send has no event that would show this
             if assigned.id not in self._entries:
                 self._queue[assigned] = None
+        if send.varies and line is not None:
+            line.varies = True
+            mistake = (
+                f"the {name} has other content at each replay of {self._host.id}. Build it from the workflow's "
+                "arguments, ctx.now(), ctx.random or the result of a step"
+            )
+            self._context.waives(checks.CHANGED_SEND, mistake)
         if self._calls_started != run.sequencer.calls_started:
             self._calls_started = run.sequencer.calls_started
             self._trailing.clear()

@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 from participant.agents.steps.arguments import encoded_intent
-from participant.agents.steps.legacy import compared as arguments_of
 from participant.effects.entries import UNKNOWN_ARGUMENTS
+from participant.legacy.digests import compared as arguments_of
 from protocol.errors import Unsavable
 
 

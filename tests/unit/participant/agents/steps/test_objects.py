@@ -17,9 +17,9 @@ import pydantic
 import pytest
 
 from participant.agents.steps.arguments import encoded_key
-from participant.agents.steps.legacy import compared, with_legacy_message_id
 from participant.agents.steps.objects import Fixtures, digest_of
 from participant.effects.entries import same_objects
+from participant.legacy.digests import compared, with_legacy_message_id
 
 
 class Payer:

@@ -1,0 +1,11 @@
+"""The code that exists only because earlier releases have stored data.
+
+* `standing` tells which open turns are *adopted*: those that a release up to 0.8.0 has begun without a script.
+* `adoption` lets the steps of such a turn find their records.
+* `waivers` lists the checks that do not stop it.
+* `digests` has the frozen digests of releases up to 0.4.0.
+* `old_logs` reads the three separate logs of the oldest releases. Only this module does I/O.
+
+Three more readers are outside, because their packages cannot be imported from here:
+`cleancut.adapters.identity.legacy`, `cleancut.streams.legacy` and `protocol.postgres.earlier_release`.
+"""
