@@ -47,7 +47,7 @@ def lanes_count_on(patcher: Patcher) -> None:
     patcher.method(Lanes, "like", lambda _: lambda self, lane: lane)
 
 
-@mutant("held-list-dropped", caught_by="P7", **setups.LONG_TURNS)
+@mutant("held-list-dropped", caught_by="P7 I6", **setups.LONG_TURNS)
 def references_dropped(patcher: Patcher) -> None:
     """A list that is held across a commit is detached from the state."""
     patcher.method(held, "_apply_value", lambda _: lambda cell: cell.apply())

@@ -19,7 +19,7 @@ def batch_set_aside(patcher: Patcher) -> None:
         queue = self._queues[event.sink]
         if event.batch == queue.batch and queue.in_flight:
             receipts = [receipt or Receipt(Outcome.REFUSED, event.reason) for receipt in event.receipts]
-            self._acknowledge(queue, receipts, out, keep_refused=True)
+            self._acknowledge(queue, receipts, out)
             self._deliver(now, out)
 
     patcher.method(Outbox, "_rejected", lambda _: rejected)

@@ -78,7 +78,7 @@ def any_pause_ends(patcher: Patcher) -> None:
     )
 
 
-@mutant("slow-replay-times-out", caught_by="P11", blind=False, workload="sooner")
+@mutant("slow-replay-times-out", caught_by="P11 I103", blind=False, workload="sooner")
 def slow_replay_times_out(patcher: Patcher) -> None:
     """A timeout expires in a slow replay, around a step that has finished."""
     patcher.method(Unreached, "are_inside", lambda _: lambda self, timeout, seconds: False)
