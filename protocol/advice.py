@@ -31,7 +31,7 @@ EXTRAS: Final = {
 }
 """The requirements of each extra. A test compares them with pyproject.toml."""
 LOCATION_COMMANDS: Final = (
-    *("agent", "audit", "dead-letters", "doctor", "effects", "epoch", "events", "keys list", "participants", "policy"),
+    *("agent", "audit", "dead-letters", "doctor", "epoch", "events", "keys list", "participants", "policy"),
     *("questions", "rules", "status", "store check", "store gc", "store usage", "task", "turns", "timers", "ui"),
     "files list",
     "steps",

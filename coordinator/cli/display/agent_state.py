@@ -49,7 +49,7 @@ def _at_the_cut(agent: object) -> str:
 
 
 def print_state(document: Any, *, offset: int, limit: int) -> None:  # noqa: ANN401 - JSON
-    """Print one page of an agent's state. Applies `limit` again, because older coordinators do not page."""
+    """Print one page of an agent's state. It shows at most `limit` entries of each part."""
     say(f"{field(document, 'agent')}, state version {field(document, 'state_version')}")
     if field(document, "dead"):
         say(f"  stopped: {field(document, 'stop_reason') or 'its handler failed'}")

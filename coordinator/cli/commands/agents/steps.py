@@ -37,7 +37,7 @@ def effects() -> None:
     """List agents' steps (their external calls), and settle those in doubt.
 
     A step is in doubt if it started and its outcome is unknown. It has diverged if its turn is replayed and makes a
-    different call at the same position. Its agent waits until you settle it. `effects` is an alias of this command.
+    different call at the same position. Its agent waits until you settle it.
     """
 
 

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from coordinator.runtime.data_folder import DataDir
+from protocol.data_format import DATA_FORMAT
 from protocol.errors import ConfigError
 
 
@@ -17,7 +18,7 @@ def test_a_new_folder_is_private_and_remembers_whose_it_is(tmp_path):
         written = json.loads((path / "identity.json").read_text())
         assert written["cluster"] == "shop"
         assert written["id"].split()[0] == "c1"
-        assert written["format"] == 7
+        assert written["format"] == DATA_FORMAT
     with DataDir(path, cluster="shop", coordinator="c1"):
         pass
 
