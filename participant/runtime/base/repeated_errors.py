@@ -43,7 +43,8 @@ class RepeatedErrors:
         """Return whether the caller should log this error. Otherwise it is counted."""
         if not log.isEnabledFor(level):
             return False
-        text = _VARIABLE.sub("#", reason.replace(agent, "")[:_COMPARED_CHARS])
+        # The last cut follows the masking, or a number of another length would shift it.
+        text = _VARIABLE.sub("#", reason.replace(agent, "")[: 2 * _COMPARED_CHARS])[:_COMPARED_CHARS]
         key = agent.partition("/")[0], outcome, level, text
         now = self._clock.now()
         storm = self._storms.get(key)

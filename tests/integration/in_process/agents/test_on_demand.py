@@ -74,7 +74,7 @@ async def test_timers_questions_dead_letters_and_tokens_move_with_their_shard(wo
     await until(lambda: sorted(world.notes().get(LOW, ())) == [0, 2, 3])
 
 
-async def test_a_question_that_has_moved_is_listed_and_answered_before_new_code_asks_it_again(world):
+async def test_a_question_that_has_moved_is_listed_at_once_and_answered_when_new_code_asks_it_again(world):
     effects = MemoryEffects()
     gate = asyncio.Event()
 
@@ -90,8 +90,10 @@ async def test_a_question_that_has_moved_is_listed_and_answered_before_new_code_
     second = await world.host("b", hosts=(Slow,), effects=effects)
     await world.balanced()
     assert [entry.token for entry in await until(second.questions)] == [asked.token]
-    await second.answer(asked.token, value=True)
+    with pytest.raises(Refused, match="cannot be answered yet"):
+        await second.answer(asked.token, value=True)
     gate.set()
+    await second.answer(asked.token, value=True)
     await world.have({LOW: [1]})
 
 

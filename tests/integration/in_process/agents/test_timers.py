@@ -180,6 +180,10 @@ class Bulk(Agent, kind="bulk"):
         for number in range(int(do.label)):
             ctx.after(3600 + number, Ring(str(number)), key=str(number))
 
+    @handler
+    def on_ring(self, ctx: Context, ring: Ring) -> None:
+        pass
+
 
 async def test_an_epoch_writes_few_of_many_timers_when_one_is_replaced():
     async with Cluster(Bulk("a")) as cluster:

@@ -139,7 +139,7 @@ async def commit_the_send(ctx):
 
 @pytest.mark.parametrize(
     "book",
-    [send_without_a_side_effect, send_before_the_last_call, send_while_a_step_runs, cancel_a_timer, commit_the_send],
+    [send_without_a_side_effect, cancel_a_timer, commit_the_send],
 )
 async def test_a_correct_rejection_passes(book, tmp_path):
     async with cluster_for(book, tmp_path) as cluster:
@@ -195,6 +195,8 @@ async def commit_in_the_cleanup(ctx):
     ("book", "stops"),
     [
         (send_and_then_mail, True),
+        (send_before_the_last_call, True),
+        (send_while_a_step_runs, True),
         (emit_after_a_nested_call, True),
         (set_a_timer_in_the_cleanup, True),
         (send_before_the_first_side_effect, False),

@@ -153,9 +153,8 @@ async def test_the_call_that_closes_a_cycle_fails_and_names_it() -> None:
     async with Cluster(Link("a"), [Link("b"), Link("c")]) as cluster:
         assert await cluster.call("link/a", Pass(["link/b", "link/c"])) == "end"
         assert "calls itself" in await cluster.call("link/a", Pass(["link/a"]))
-        circle = await cluster.call("link/a", Pass(["link/b", "link/c", "link/a"]))
-        assert circle.startswith("link/c waits for link/a (Pass, since ")
-        assert circle.count("which waits for") == 2
+        with pytest.raises(CallFailed, match="link/c has withdrawn its call of link/a to break a cycle"):
+            await cluster.call("link/a", Pass(["link/b", "link/c", "link/a"]))
 
 
 async def test_two_turns_that_call_each_other_both_get_their_answers() -> None:

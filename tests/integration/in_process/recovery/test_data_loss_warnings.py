@@ -116,7 +116,7 @@ CHANGING = {
 async def test_a_step_that_changes_state_fails_its_turn(how, tmp_path):
     field, turn = CHANGING[how]
     async with Participant(chat_with(turn), folder=tmp_path) as team:
-        with pytest.raises(CallFailed, match=f"has changed self.{field} of an agent chat"):
+        with pytest.raises(CallFailed, match=f"(has changed|cannot change) self.{field}.*Return the value from"):
             await team.call("chat/a", Go(), timeout=30)
 
 
@@ -242,7 +242,7 @@ async def test_a_renamed_field_is_reported(timer, tmp_path, caplog, monkeypatch)
     async with Participant(bank_with("cents", paid, timer=timer), folder=tmp_path) as team:
         await until(lambda: "amount" in caplog.text)
         assert not team.questions()
-    assert "[check: dropped-field]" in caplog.text
+    assert "Keep the old field beside the new one" in caplog.text
     assert not paid
 
 
@@ -401,7 +401,7 @@ async def test_what_a_task_does_after_its_turn_is_reported_unless_that_turn_has_
     assert [said in warning for warning in warnings] == ([True] if said and not fails else [])
 
 
-async def test_a_step_that_is_never_awaited_is_reported(caplog):
+async def test_a_step_that_is_never_awaited_fails_its_turn():
     tasks = []
     warn_once.cache_clear()
 
@@ -409,6 +409,6 @@ async def test_a_step_that_is_never_awaited_is_reported(caplog):
         tasks.append(asyncio.create_task(ctx.step(print)))
 
     async with Cluster(chat_with(turn)) as cluster:
-        await cluster.call("chat/a", Go(), timeout=30)
+        with pytest.raises(CallFailed, match="never awaited"):
+            await cluster.call("chat/a", Go(), timeout=30)
         await asyncio.gather(*tasks, return_exceptions=True)
-    assert "was refused after the end of its turn" in caplog.text

@@ -53,6 +53,7 @@ def shop(tmp_path_factory):
 )
 def test_an_invalid_file_in_a_data_folder_is_reported(shop, tmp_path, capsys, name, refused, spoil):
     folder = shutil.copytree(shop, tmp_path / "shop")
+    (folder / "local/main/original").unlink()  # so that it counts as moved
     spoil(folder / name)
     run(["status", "--dir", str(folder)])
     assert "a bug" not in capsys.readouterr().err

@@ -116,7 +116,7 @@ async def test_undo_and_redo_include_all_agents_that_worked_on_the_input(durabil
         assert (await team.undo(ANN, "m2")).done
         assert notes(team, ANN, BOB, CY) == ["a", "a", ""]
         assert team[BOB].renewed == ["a"]
-        assert await team.undo(ANN, token="once") == await team.undo(ANN, token="once")
+        assert await team.undo(ANN, "m1", token="once") == await team.undo(ANN, "m1", token="once")
         await team.redo(BOB)
         assert notes(team, ANN, BOB, CY) == ["a", "a", ""]
         await team.redo(ANN)
@@ -212,7 +212,7 @@ async def test_undo_and_redo_restore_and_remove_timers():
         ]
         await team.undo(ANN)
         await team.redo(ANN)
-        await team.copy(ANN, BOB)
+        await team.copy(ANN, BOB, timers=True)
         await team.undo(ANN)
         await team.advance(250)
         assert notes(team, ANN, BOB) == ["aticktick", "ablater"]

@@ -24,6 +24,9 @@ from cleancut.testing import Cluster
 from participant.state.encoding.message_id import PrintedId
 from tests.support.waiting import until
 
+ONCE = Retry(attempts=1)
+"""Lets a handler catch the error of a step that may have happened."""
+
 
 @dataclass
 class Go:
@@ -198,6 +201,9 @@ async def test_a_step_renamed_after_a_failed_attempt_is_unmatched(old, new, depl
 
     async with Cluster(Till("a")) as cluster:
         await fail_then_deploy(cluster, old_then_deploy, new)
+        if deployed:
+            await cluster.client.accept_code(await cluster.client.blocked_turns(cause="held"))
+            await cluster.idle()
         (parked,) = cluster.participant_of("till/a").parked
         await cluster.settle(parked.token, TakeRecorded())
         await cluster.idle()
@@ -208,9 +214,13 @@ async def test_a_step_renamed_after_a_failed_attempt_is_unmatched(old, new, depl
 @pytest.mark.parametrize(
     "as_step", [lambda ctx, function: ctx.step(function, "ann"), lambda _, function: once(function)("ann")]
 )
-async def test_a_retry_may_take_another_path_if_the_code_is_the_same(as_step):
+async def test_a_retry_that_takes_another_path_pays_again_only_after_a_decision(as_step):
     async with Cluster(Till("a")) as cluster:
         await fail_then_deploy(cluster, lambda ctx, _: as_step(ctx, charge), lambda ctx, _: as_step(ctx, charge_card))
+        assert World.done == ["ann"]
+        (parked,) = cluster.participant_of("till/a").parked
+        await cluster.settle(parked.token, DidNotHappen())
+        await cluster.idle()
         assert World.done == ["ann", "ann"]
 
 
@@ -247,7 +257,7 @@ async def second_declines(why: str) -> str:
 async def test_a_retry_asks_the_first_service_again_unless_its_fallback_may_have_happened(fallback, asked_again):
     async def body(_till, ctx, _owner):
         try:
-            return await ctx.step(first, idempotent=True)
+            return await ctx.step(first, idempotent=True, retry=ONCE)
         except ConnectionError as error:
             return await fallback(ctx, error)
 
@@ -265,7 +275,7 @@ async def test_a_caught_error_stays_if_a_finished_step_depends_on_it():
 
     async def body(_till, ctx, owner):
         try:
-            return await ctx.step(first, idempotent=True)
+            return await ctx.step(first, idempotent=True, retry=ONCE)
         except ConnectionError:
             await ctx.step(pay, owner)
         return await ctx.step(down)

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 
-from cleancut import Agent, Context, DidNotHappen, LocalProtocolError, Participant, Unsavable, handler, value
+from cleancut import Agent, Context, DidNotHappen, LocalProtocolError, Participant, Retry, Unsavable, handler, value
 from cleancut.sinks import MemorySink
 from cleancut.testing import Cluster
 from tests.support.programs.long_turns import (
@@ -30,6 +30,14 @@ def cluster_of(body, tmp_path, how="", **more):
     World.begin(body)
     durability = "turn" if how == "log" else "epoch"
     return Cluster(Worker("w"), Desk("d"), local=str(tmp_path), durability=durability, **more)
+
+
+async def failure_of(body, tmp_path):
+    async with cluster_of(body, tmp_path) as cluster:
+        await cluster.send(W, Go())
+        await cluster.idle()
+        (letter,) = cluster.dead_letters
+        return letter.reason
 
 
 async def run(body, tmp_path):
@@ -90,6 +98,7 @@ async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tm
     sink = MemorySink("out")
 
     async def body(agent, ctx):
+        assert ctx.committed <= agent.at + 1  # reading it declares that the state has the loop's position
         dice = ctx.random
         beat = asyncio.create_task(asyncio.sleep(3600))
         async with asyncio.timeout(3600):
@@ -135,7 +144,7 @@ async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tm
 
 async def test_each_turn_has_all_attempts_and_no_message_comes_between(tmp_path):
     async def body(agent, ctx):
-        while agent.at < 6:
+        while ctx.committed < 6:
             agent.at += 1
             if agent.at > 1 and ctx.attempt < 3:
                 raise RuntimeError("not yet")
@@ -152,7 +161,7 @@ async def test_a_handler_that_commits_and_fails_is_not_tried_forever(tmp_path, w
         raise ConnectionError("down")
 
     async def body(agent, ctx):
-        agent.at += with_step
+        agent.at = ctx.committed * with_step
         await ctx.commit()
         await (ctx.step(model, repeatable=True) if with_step else model())
 
@@ -202,7 +211,7 @@ async def test_a_commit_that_is_repeated_by_mistake_does_not_repeat_a_step(tmp_p
     """
 
     async def body(agent, ctx):
-        agent.at += 1
+        agent.at = 1
         await ctx.commit()
         await ctx.step(pay, "once")
         if fails and not World.gate.is_set():
@@ -258,13 +267,13 @@ async def test_a_commit_waits_for_the_steps_questions_and_calls_of_other_tasks(t
         assert cluster[W].results == ["1"]
 
 
-async def test_a_commit_in_the_middle_of_another_task_is_reported(tmp_path, caplog):
+async def test_a_commit_in_the_middle_of_another_task_fails_the_turn(tmp_path):
     async def other(ctx):
         await ctx.step(pay, 1)
         await asyncio.sleep(0.05)
 
-    await run(lambda _, ctx: asyncio.gather(other(ctx), ctx.commit()), tmp_path)
-    assert "another task of its turn is still running after step pay" in caplog.text
+    reason = await failure_of(lambda _, ctx: asyncio.gather(other(ctx), ctx.commit()), tmp_path)
+    assert "another task of its turn is still running after step pay" in reason
 
 
 async def test_abandoned_step_neither_blocks_a_commit_nor_matches_a_later_step(tmp_path):
@@ -324,11 +333,10 @@ async def test_a_failure_undoes_what_was_changed_through_a_reference_since_the_c
             lines = agent.lines
             lines += [Line() for _ in range(size)]
             await ctx.commit()
-            World.seen.append(lines[0])
+            lines[0].words.append("of a failed run")
             lines.append(Line())
             raise RuntimeError("once")
         lines = agent.lines
-        World.seen[0].words.append("of a failed run")
         return len(lines), lines[0]
 
     assert (await run(body, tmp_path))["results"] == [f"({size}, Line(words=[]))"]
@@ -365,7 +373,7 @@ async def test_an_invalid_commit_is_refused_by_name(tmp_path):
 
         for repeatable in (False, True):
             with pytest.raises(LocalProtocolError, match=r"ctx.commit\(\) inside of step inside"):
-                await ctx.step(inside, repeatable=repeatable)
+                await ctx.step(inside, repeatable=repeatable, retry=Retry(attempts=1))
         agent.notes.append(object())
         with pytest.raises(Unsavable):
             await ctx.commit()
@@ -426,7 +434,7 @@ class Counter(Agent, kind="counter"):
         self.count = state["count"]
 
     async def on_start(self, ctx: Context) -> None:
-        while self.count < 3:
+        while ctx.committed < 3:
             self.count += 1
             await ctx.step(pay, self.count)
             if self.count == 2:

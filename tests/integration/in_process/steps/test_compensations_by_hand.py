@@ -182,7 +182,7 @@ async def test_a_timeout_still_gives_it_up():
 
 @both_hosts
 async def test_one_that_finishes_raises_no_alert(host):
-    assert await outcome(SAGAS["plain"], host, 3, cancels=False) == (["car"], [])
+    assert await outcome(SAGAS["plain"], host, cancels=False) == (["car"], [])
 
 
 async def test_a_cancellation_during_a_crash_loses_it_with_a_warning(caplog):

@@ -190,7 +190,7 @@ async def test_a_turn_stops_if_records_cannot_distinguish_a_loop_from_a_repetiti
 
 async def test_recognized_loop_continues_after_a_restart_during_its_sleep(tmp_path):
     async def body(ctx, agent):
-        while agent.count < 4:
+        while ctx.committed < 4:
             await ctx.step(pay, "ann")
             agent.count += 1
             await ctx.commit()

@@ -91,7 +91,7 @@ async def test_a_step_that_runs_again_sees_its_races_and_errors_as_before(tmp_pa
         ctx = current()
         way = []
         try:
-            await ctx.step(refused, idempotent=True)
+            await ctx.step(refused, idempotent=True, retry=Retry(attempts=1))
         except KeyError:
             way.append("caught")
         try:
@@ -288,13 +288,13 @@ async def test_what_would_be_lost_or_repeated_inside_a_step_is_refused(tmp_path)
             current().send("desk/d", Note())
 
         async def once_inside():
-            await ctx.step(steps)
+            await ctx.step(steps, retry=Retry(attempts=1))
 
         for function, settings in ((steps, {}), (once_inside, {"idempotent": True})):
             with pytest.raises(LocalProtocolError, match=r"a step inside of step steps.*idempotent=True"):
-                await ctx.step(function, **settings)
+                await ctx.step(function, retry=Retry(attempts=1), **settings)
         with pytest.raises(LocalProtocolError, match="inside of step sends"):
-            await ctx.step(sends, idempotent=True)
+            await ctx.step(sends, idempotent=True, retry=Retry(attempts=1))
         with pytest.raises(LocalProtocolError, match="would block the event loop"):
             ctx.blocking.step(pay, "on the loop")
 

@@ -236,7 +236,7 @@ async def test_a_sleeping_workflow_that_skips_its_question_refuses_the_answer(tm
         await rig.deploy(orders)
         with pytest.raises(Refused):
             await rig.cluster.answer(token, False)
-        await rig.cluster.advance(0.1)
+        await rig.accept_code()
         await rig.assert_withdrawn(token)
         assert [step.arguments for step in await rig.skipped()] == ["'Approve?'"]
 
@@ -302,13 +302,17 @@ async def test_a_question_that_its_turn_has_given_up_is_withdrawn_without_a_warn
     assert WARNING not in caplog.text
 
 
-async def test_a_question_with_a_key_that_was_given_up_keeps_its_answer_for_a_later_turn(tmp_path):
+async def test_a_question_with_a_key_that_was_given_up_is_answered_when_a_later_turn_asks_it(tmp_path):
     async with started(tmp_path, lambda ctx: gives_up(ctx, key="order-7")) as (rig, token):
         await rig.cluster.advance(10)
         assert await rig.listed() == []
-        await rig.cluster.participant_of(rig.agent).answer(token, True)
+        with pytest.raises(Refused, match="type cannot be checked"):
+            await rig.cluster.participant_of(rig.agent).answer(token, True)
         Release.body = asks_by_key
-        await rig.cluster.client.call(rig.agent, Say("again"))
+        await rig.cluster.client.ingest(rig.agent, Say("again"), token="again")
+        await rig.cluster.advance(1)
+        await rig.cluster.answer(token, True)
+        assert (await rig.cluster.task("again").wait(60)).state == "done"
 
 
 async def test_a_cancelled_turn_does_not_warn_of_the_question_that_it_no_longer_reaches(tmp_path, caplog):

@@ -339,7 +339,7 @@ async def test_parallel_questions_and_steps_keep_their_positions():
         assert again.found == ["1", "work", "2"]
 
 
-async def test_a_reworded_question_is_asked_again_or_diverges():
+async def test_a_retry_that_rewords_an_answered_question_is_held_and_then_diverges():
     """A question is answered, the attempt fails, and the retry asks in other words.
 
     An answer counts only for the question that the person saw, so the turn parks until an operator accepts the record.
@@ -366,6 +366,8 @@ async def test_a_reworded_question_is_asked_again_or_diverges():
         (question,) = cluster.questions()
         wordings.append("May we?")
         await cluster.answer(question.token, "yes")
+        await cluster.idle()
+        await cluster.client.accept_code(await cluster.client.blocked_turns(cause="held"))
         await cluster.idle()
         (parked,) = cluster.participant_of("moody/main").parked
         assert parked.cause == "diverged"

@@ -246,12 +246,12 @@ async def test_tasks_are_previewed_retried_and_cancelled_by_label(folder, cleanc
         with pytest.raises(ConfigError, match="select them"):
             await team.cancel_tasks(labels={})
         preview = await team.cancel_tasks(labels={"city": "Köln"}, dry_run=True)
-        assert preview.tasks == ["Köln remind", "Köln sleep"]
+        assert preview.tasks == ["Köln fail", "Köln remind", "Köln sleep"]
         assert preview.matched == 4
         assert "would retry 2 of 2" in await cleancut("task", "retry", "--state", "failed", "--dry-run")
-        assert "cancelled 2 of 4" in await cleancut("task", "cancel", "--label", "city=Köln", "--yes")
-        assert (await team.retry_tasks(labels={"city": "Köln"}, state="failed")).tasks == ["Köln fail"]
-        for token, state in {"Köln remind": "cancelled", "Köln fail": "done", "Bonn fail": "failed"}.items():
+        assert "cancelled 3 of 4" in await cleancut("task", "cancel", "--label", "city=Köln", "--yes")
+        assert (await team.retry_tasks(labels={"city": "Bonn"}, state="failed")).tasks == ["Bonn fail"]
+        for token, state in {"Köln remind": "cancelled", "Bonn fail": "done"}.items():
             assert (await team.task(token).wait(60)).state == state
         assert (await team.cancel_tasks(tokens=["Bonn sleep", "Köln sleep", "unknown"])).tasks == ["Bonn sleep"]
 

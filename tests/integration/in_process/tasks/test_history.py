@@ -352,14 +352,14 @@ class Unlucky(Agent, kind="unlucky", history=without_cards):
 
         async def agent():
             with suppress(ValueError):
-                await current().step(refuse, "inside")
+                await current().step(refuse, "inside", retry=Retry(attempts=1))
 
         async def last():
             if self.dies:
                 os._exit(9)
 
         with suppress(ValueError):
-            await ctx.step(refuse, "4111111111111111")
+            await ctx.step(refuse, "4111111111111111", retry=Retry(attempts=1))
         with suppress(TimeoutError):
             await ctx.step(never, "slow", asyncio.Event(), intent=(), timeout=0.001)
         await ctx.step(flaky, idempotent=True, retry=Retry(attempts=3, backoff=Backoff(first=0.001)))

@@ -241,7 +241,7 @@ async def test_a_cycle_through_a_result_is_detected():
 
 async def bill_later(ctx):
     await ctx.sleep("1m")
-    await attempt(ctx, "bill", retry=Retry(attempts=1))  # so that its error reaches the code around it
+    await attempt(ctx, "bill")
 
 
 async def in_a_group(ctx, bill=bill_later):

@@ -334,5 +334,8 @@ async def test_only_what_is_never_awaited_is_reported(caplog):
         await ctx.receive(Note)
 
     async with shop(body):
-        reports = [message.split(": ")[1] for message in caplog.messages if "never awaited" in message]
+        warnings = (
+            message for message in caplog.messages if "never awaited" in message and "dead letter" not in message
+        )
+        reports = [message.split(": ")[1] for message in warnings]
         assert [report.partition(" was")[0] for report in reports] == ["ctx.step(forgotten, ...)", "ctx.start(...)"]

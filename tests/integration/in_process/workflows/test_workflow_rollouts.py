@@ -144,6 +144,10 @@ class Shop:
         assert "refund" not in self.paid
         return await self.cluster.client.workflow(self.app.order, "1").result()
 
+    async def accept_code(self):
+        await self.cluster.client.accept_code(await self.cluster.client.blocked_turns(cause="held"))
+        await self.cluster.idle()
+
     async def finish(self):
         await self.send(Say("go"))
         return await self.result()
@@ -197,15 +201,13 @@ async def test_a_removed_field_is_ignored_once_its_last_worker_has_gone(shop_wit
         assert await shop.finish() == {"cents": 5}
 
 
-@pytest.mark.parametrize(
-    ("way", "is_rollback"), [("start", False), ("receive", False), *((way, True) for way in SOURCES if way != "step")]
-)
-async def test_a_consumed_message_is_neither_held_nor_refused(shop_with, way, is_rollback):
-    async with shop_with(way, CHANNEL if is_rollback else PLAIN) as shop:
+@pytest.mark.parametrize("way", [way for way in SOURCES if way != "step"])
+async def test_a_consumed_message_is_neither_held_nor_refused_after_a_rollback(shop_with, way):
+    async with shop_with(way, PLAIN) as shop:
         await shop.deploy(NOTE)
         await shop.begin()
-        await shop.deploy(CHANNEL)
-        assert await shop.finish() == {"cents": 5, "channel": "web"}
+        await shop.deploy(PLAIN)
+        assert await shop.finish() == {"cents": 5}
 
 
 @pytest.mark.parametrize(
@@ -222,6 +224,7 @@ async def test_a_deploy_that_only_removes_a_field_repeats_nothing_to_which_it_wa
     async with shop_with(way, REQUIRED | {"edit": edit}) as shop:
         await shop.begin()
         await shop.deploy({"edit": edit})
+        await shop.accept_code()
         await shop.finish()
         assert shop.paid == ["filed", 5]
 

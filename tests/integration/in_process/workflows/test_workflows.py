@@ -643,7 +643,7 @@ async def send_and_wait(ctx):
 async def test_a_send_does_not_leave_in_place_of_a_payment(office_with, old, durability):
     async with office_with(old, durability) as office:
         run = await office.start()
-        await office.deploy(send_and_wait)
+        await office.deploy_and_accept(send_and_wait)
         await office.cluster.advance(10)
         (stopped,) = (*office.cluster.participant_of("settle/7").parked, *office.cluster.dead_letters)
         assert "wants to send" in stopped.reason
@@ -667,8 +667,8 @@ async def test_a_send_can_be_added_before_a_payment_and_removed_again(office_wit
 
     async with office_with(old, durability) as office:
         run = await office.start()
-        await office.deploy(added)
+        await office.deploy_and_accept(added)
         assert office.notices.count("added") == 1
-        await office.deploy(removed)
+        await office.deploy_and_accept(removed)
         await office.send(Approval("ann"))
         assert await run.result() == "paid 7"

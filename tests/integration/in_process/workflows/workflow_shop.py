@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from cleancut import Agent, Context, DeadLetter, StepFailed, WorkflowContext, handler, workflow
+from cleancut import Agent, Context, DeadLetter, NotDone, StepFailed, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 
 both_modes = pytest.mark.parametrize("durability", ["turn", "epoch"])
@@ -27,10 +27,14 @@ class World:
     bodies: dict
 
 
+class Unreachable(NotDone, ConnectionError):
+    """An outage in which certainly nothing has happened, so a workflow can catch it."""
+
+
 async def act(what):
     World.calls[what] += 1
     if World.calls[what] <= World.outages.get(what, 0):
-        raise (StepFailed if what == "declined" else ConnectionError)(f"{what} is unreachable")
+        raise (StepFailed if what == "declined" else Unreachable)(f"{what} is unreachable")
     World.done.append(what)
     return what
 
