@@ -99,6 +99,7 @@ OPT_IN_WORKLOADS: Final = (
     "rewrites",
     "exact",
     "exact-unchanged",
+    "adopted",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
@@ -117,6 +118,7 @@ _WITHOUT_PEERS: Final = (
     "totals",
     "mistakes",
     "books",
+    "adopted",
 )
 """Some seeds of these workloads generate a single participant."""
 FEATURES: Final = (

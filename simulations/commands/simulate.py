@@ -90,6 +90,7 @@ def simulate() -> None:
             "rewrites",
             "exact",
             "exact-unchanged",
+            "adopted",
         ]
     ),
     help="What the agents do.",

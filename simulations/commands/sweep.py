@@ -112,6 +112,7 @@ class SeedRange(click.ParamType[range]):
             "rewrites",
             "exact",
             "exact-unchanged",
+            "adopted",
             ALL,
         ]
     ),

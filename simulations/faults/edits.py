@@ -1,4 +1,4 @@
-"""Generates the runs of `edits`, `payrolls`, `waits`, `sagas` and `mistakes`: crashes, deploys and rollbacks."""
+"""Generates the runs of `edits`, `sagas`, `mistakes` and similar workloads: crashes, deploys and rollbacks."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def generate_edits(seed: int) -> Run:
 
 
 def generate_restarts(seed: int, workload: str, *, database_in: int = 5) -> Run:
-    """Generate one host with a disk, or in one of `database_in` runs two hosts with a database.
+    """Generate one host with a disk, or in one of `database_in` runs two hosts with a database. 0: in none.
 
     With epoch durability, each crash is a rollback.
     """
     random = stream(seed, "edits worlds")
-    database = bool(random.chance(1, database_in))
+    database = bool(database_in and random.chance(1, database_in))
     options = Options(
         seed=seed,
         workload=workload,

@@ -14,6 +14,8 @@ from simulations.world.event_queue import MS, SECOND
 ELSEWHERE: Final[dict[str, Any]] = {"blind": False, "recovery": True, "elsewhere": True}
 LONG_TURNS: Final[dict[str, Any]] = {"blind": False, "workload": "long-turns"}
 SAME_WAY: Final[dict[str, Any]] = {"blind": False, "workload": "same-way"}
+NO_SCRIPTS: Final = {"scripts": "none"}
+"""For a bug in the rules that match records. A script would hold the turn first."""
 CANCELS: Final[dict[str, Any]] = {"blind": False, "workload": "cancels"}
 ANY_ORDER: Final[dict[str, Any]] = {"blind": False, "workload": "any-order"}
 SUB_AGENTS: Final[dict[str, Any]] = {"blind": False, "workload": "sub-agents"}

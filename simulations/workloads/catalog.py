@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from simulations.workloads.adopted.workload import Adopted
 from simulations.workloads.any_order import AnyOrder
 from simulations.workloads.backlog import Bursts
 from simulations.workloads.bank import Bank
@@ -125,4 +126,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "books": Books,
     "rewrites": Rewrites,
     "routine": Routine,
+    "adopted": Adopted,
 }

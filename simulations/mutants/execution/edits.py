@@ -18,6 +18,7 @@ from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.replay import identities, patches
 from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
+from simulations.mutants import setups
 from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 _ORDERS: Final[dict[str, Any]] = {"blind": False, "workload": "edits", "world": {"workload": "edits"}}
 """`world` selects orders with the odd seeds too."""
+_WITHOUT_SCRIPTS: Final[dict[str, Any]] = {**_ORDERS, "world": _ORDERS["world"] | setups.NO_SCRIPTS}
 
 
 def _returns(patcher: Patcher, owner: object, name: str, *, result: object) -> None:
@@ -84,7 +86,7 @@ def _default_field_counts(patcher: Patcher) -> None:
     patcher.method(identify, "without_defaults", lambda _: lambda form: form)
 
 
-@mutant("added-step-parks", caught_by="I100", **_ORDERS)
+@mutant("added-step-parks", caught_by="I100", **_WITHOUT_SCRIPTS)
 def _added_step_parks(patcher: Patcher) -> None:
     """A new harmless step waits for the recorded payments."""
     patcher.method(Call, "may_overtake", lambda _: property(lambda call: call.repeatable))
@@ -111,7 +113,7 @@ def uuid_ignored(patcher: Patcher) -> None:
     _variables(patcher, lambda kinds: kinds | Fresh.UUID)
 
 
-@mutant("lent-record-forgotten", caught_by="I100", **_ORDERS)
+@mutant("lent-record-forgotten", caught_by="I100", **_WITHOUT_SCRIPTS)
 def lent_record_forgotten(patcher: Patcher) -> None:
     """A call runs again after a similar one has got its record."""
     _returns(patcher, Matcher, "lent_record", result=None)
@@ -129,7 +131,7 @@ def bound_values_ignored(patcher: Patcher) -> None:
     _returns(patcher, identify, "bound_values", result=())
 
 
-@mutant("changed-request-is-new", caught_by="I100", **_ORDERS)
+@mutant("changed-request-is-new", caught_by="I100", **_WITHOUT_SCRIPTS)
 def changed_request_is_new(patcher: Patcher) -> None:
     """A changed call in a task is sent as a new one."""
     _returns(patcher, OutgoingCall, "_replaced", result=None)
@@ -141,7 +143,7 @@ def call_overtakes_step(patcher: Patcher) -> None:
     _no_step_binds(patcher, Moment.CALL)
 
 
-@mutant("step-overtakes-call", caught_by="I100", **_ORDERS)
+@mutant("step-overtakes-call", caught_by="I100", **_WITHOUT_SCRIPTS)
 def step_overtakes_call(patcher: Patcher) -> None:
     """A new step does not wait for the recorded agent calls."""
     _returns(patcher, Omissions, "_omitted_request", result=None)
@@ -153,31 +155,31 @@ def retry_forgets_payment(patcher: Patcher) -> None:
     _returns(patcher, Omissions, "fail_if_branch_changed", result=None)
 
 
-@mutant("removed-step-parks", caught_by="I100", **_ORDERS)
+@mutant("removed-step-parks", caught_by="I100", **_WITHOUT_SCRIPTS)
 def removed_step_parks(patcher: Patcher) -> None:
     """A removed harmless step counts as unmatched."""
     _returns(patcher, RunRecords, "is_harmless", result=False)
 
 
-@mutant("commit-forgets-effects", caught_by="I100", **_ORDERS)
+@mutant("commit-forgets-effects", caught_by="I100", **_WITHOUT_SCRIPTS)
 def commit_forgets_effects(patcher: Patcher) -> None:
     """Records after a commit do not show a repetition."""
     _repetition(patcher, something_else_came_next=False)
 
 
-@mutant("repeats-after-commit", caught_by="I100", **_ORDERS)
+@mutant("repeats-after-commit", caught_by="I100", **_WITHOUT_SCRIPTS)
 def repeats_after_commit(patcher: Patcher) -> None:
     """A possible repetition runs after a commit."""
     _repetition(patcher, has_read_committed=True)
 
 
-@mutant("patched-always-new", caught_by="I100", **_ORDERS)
+@mutant("patched-always-new", caught_by="I100", **_WITHOUT_SCRIPTS)
 def patched_always_new(patcher: Patcher) -> None:
     """ctx.patched ignores the records of older code."""
     _returns(patcher, _UNREACHED, "show_older_code", result=False)
 
 
-@mutant("reverted-answer-parks", caught_by="I100", **_ORDERS)
+@mutant("reverted-answer-parks", caught_by="I100", **_WITHOUT_SCRIPTS)
 def reverted_answer_parks(patcher: Patcher) -> None:
     """Patched code stops at an answer that reverted code has got."""
     _returns(patcher, table, "_is_unused_answer", result=False)

@@ -90,19 +90,19 @@ def lanes_unnamed(patcher: Patcher) -> None:
     patcher.method(Lane, "named", lambda _: lambda self, name: self)
 
 
-@mutant("left-over-ignored", caught_by="P11", **setups.SAME_WAY)
+@mutant("left-over-ignored", caught_by="P11", world=setups.NO_SCRIPTS, **setups.SAME_WAY)
 def left_over_ignored(patcher: Patcher) -> None:
     """A new step runs although a recorded one is unmatched."""
     patcher.method(HandlerRun, "is_overtaken_by", lambda _: lambda self, call: False)
 
 
-@mutant("code-version-ignored", caught_by="P11", **setups.SAME_WAY)
+@mutant("code-version-ignored", caught_by="P11", world=setups.NO_SCRIPTS, **setups.SAME_WAY)
 def code_version_ignored(patcher: Patcher) -> None:
     """Changed code may skip the steps of a failed attempt."""
     patcher.method(RunRecords, "is_current", lambda _: lambda self, traits: True)
 
 
-@mutant("question-keeps-token", caught_by="P11", **setups.SAME_WAY)
+@mutant("question-keeps-token", caught_by="P11", world=setups.NO_SCRIPTS, **setups.SAME_WAY)
 def question_keeps_token(patcher: Patcher) -> None:
     """An open question keeps its id when its text changes."""
 

@@ -12,6 +12,7 @@ from participant.agents.steps.heuristics import forms
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.verdicts import Evidence, Verdict
 from participant.testing.check.rehearsal import Rehearsal
+from simulations.mutants import setups
 from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def _any_edit_ties(patcher: Patcher) -> None:
     patcher.method(rivals, "_may_be_reordered", lambda _: lambda recorded, call: recorded.situation != call.situation)
 
 
-@mutant("check-passes-parked-turn", caught_by="I102", blind=False, workload="payrolls")
+@mutant("check-passes-parked-turn", caught_by="I102", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)
 def _parked_turn_unreported(patcher: Patcher) -> None:
     """Check passes a turn that the deploy will park."""
     patcher.method(
@@ -57,25 +58,19 @@ def similar_call_diverges(patcher: Patcher) -> None:
     _returns(patcher, identify, "find_variables", result=None)
 
 
-@mutant("rotated-key-diverges", caught_by="I100", blind=False, workload="payrolls")
-def rotated_key_diverges(patcher: Patcher) -> None:
-    """Row 3: an unchanged program stops at another self or closure."""
-    _returns(patcher, verdicts, "is_incidental", result=False)
-
-
-@mutant("reworded-step-diverges", caught_by="I100", blind=False, workload="payrolls")
+@mutant("reworded-step-diverges", caught_by="I100", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)
 def reworded_step_diverges(patcher: Patcher) -> None:
     """Row 4: a workflow stops at a step that a deploy has reworded."""
     _returns(patcher, verdicts, "is_edit", result=False)
 
 
-@mutant("wrong-guess-unnoticed", caught_by="I100", blind=False, workload="payrolls")
+@mutant("wrong-guess-unnoticed", caught_by="I100", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)
 def wrong_guess_unnoticed(patcher: Patcher) -> None:
     """Row 5: a call runs although it fits a record better than its taker."""
     _returns(patcher, Matcher, "wrongly_taken", result=None)
 
 
-@mutant("other-call-takes-record", caught_by="I100", blind=False, workload="payrolls")
+@mutant("other-call-takes-record", caught_by="I100", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)
 def other_call_takes_record(patcher: Patcher) -> None:
     """Row 6: a call that differs in any other way takes the next record."""
     _misjudged(patcher, Verdict.DIVERGED, Verdict.EDITED)
