@@ -1,7 +1,7 @@
 """The table of all checks. `docs/reference/checks.md` is generated from it. No I/O.
 
-Code reports a finding with ``report(check, message)``, which does what the check's `Action` says. Nobody can turn a
-check off, so each one that stops work needs a declaration or an edit that passes it.
+In a turn, `Context.report_mistake` does what a check's `Action` says. Nobody can turn a check off, so each one that
+stops work needs a declaration or an edit that passes it.
 
 Choose a new check's action by what is known when it fires. Something that only resembles a mistake warns. Work stops
 only if it is certainly lost or repeated, or if continuing could repeat a side effect and the program can declare that
@@ -42,30 +42,6 @@ class Check(msgspec.Struct, frozen=True, eq=False):
 
 # Saved
 
-RESUMABLE_CALL: Final = Check(
-    "resumable-call",
-    Action.SAVES,
-    finds="A call from another agent meets [a wrong setting](calls.md#rejections).",
-    remedy="Correct the setting, and retry the dead letter, which keeps its finished steps.",
-)
-HALF_DONE_TURN: Final = Check(
-    "half-done-turn",
-    Action.SAVES,
-    finds="The default policy would give up [a half-done turn](failures.md#half-done-turns).",
-    remedy="It is retried each minute. If only a person can help, its agent stops: fix the cause, and resume it.",
-)
-IDEMPOTENT_EFFECT: Final = Check(
-    "idempotent-effect",
-    Action.SAVES,
-    finds="A turn fails after an `idempotent` step that has neither a `token` parameter nor a `key=`.",
-    remedy="The turn is [half done](failures.md#half-done-turns). Declare a step that only reads as `repeatable`.",
-)
-UNLIMITED_STEP: Final = Check(
-    "unlimited-step",
-    Action.SAVES,
-    finds="A step's function takes [a `timeout=`](steps.md#arguments-named-like-options) that is no number.",
-    remedy="None is needed: the step has a time limit too, in case the function hangs.",
-)
 UNDONE_FIRST: Final = Check(
     "undone-first",
     Action.SAVES,
@@ -80,73 +56,17 @@ RENAMED_FIELD: Final = Check(
     "(deploys.md#the-messages-of-a-workflow).",
     remedy="The workflow is held. Deploy code that has the old field too.",
 )
-INHERITED_DEADLINE: Final = Check(
-    "inherited-deadline",
-    Action.SAVES,
-    finds="A deploy may have removed [a workflow's open wait](matching.md#edited-waits), so that the next one "
-    "would get its deadline.",
-    remedy="The wait lasts its whole length. To keep the old deadline, put the edit under `ctx.patched`.",
-)
 EXACT_REPLAY: Final = Check(
     "exact-replay",
     Action.SAVES,
     finds="A replay does not ask for [exactly what was recorded](deploys.md#exact-replay).",
     remedy="The turn is held. Put the edit under `ctx.patched`, or deploy the earlier code again.",
 )
-KNOWN_OUTCOME: Final = Check(
-    "known-outcome",
-    Action.SAVES,
-    finds="A step raises, and [may have happened](steps.md#unknown-outcomes). Or a call without `timeout=` takes long.",
-    remedy="None is needed: the next attempt repeats the step, resolves it or parks, and the call waits. To give the "
-    "outcome up, pass `retry=` or `timeout=`.",
-)
-CANCELLED_DEAD_LETTER: Final = Check(
-    "cancelled-dead-letter",
-    Action.SAVES,
-    finds="A task that has only dead letters left is [cancelled](tasks.md#cancellations).",
-    remedy="The cancellation stands. Retry the dead letters to have them clean up, or drop them.",
-)
 ACTED_FIRST: Final = Check(
     "acted-first",
     Action.SAVES,
     finds="In [a cycle of calls](calls.md#call-cycles), a call would pass a turn that has had a side effect.",
     remedy="A turn that has not otherwise acted withdraws its call. If there is none, cancel one of the turns.",
-)
-REFUSED_OUTPUT: Final = Check(
-    "refused-output",
-    Action.SAVES,
-    finds="A sink refuses [an output](outputs.md) permanently.",
-    remedy="Retry or drop its dead letter.",
-)
-SHARED_FILES: Final = Check(
-    "shared-files",
-    Action.SAVES,
-    finds="An edit of a chat's message would [revert a shared folder](chat.md#files-after-an-edit).",
-    remedy="The files stay. To revert them, set `revert_files=True`.",
-)
-CHANGED_REQUEST_ID: Final = Check(
-    "changed-request-id",
-    Action.SAVES,
-    finds="A replayed [model request](frameworks.md#any-other-framework) differs from its record in ids or dates.",
-    remedy="It gets a new answer, and not that of another order. Take a random id from `ctx.uuid()`.",
-)
-SUB_AGENT_ERROR: Final = Check(
-    "sub-agent-error",
-    Action.SAVES,
-    finds="The OpenAI Agents SDK's default error function gets [a sub-agent's error](frameworks.md#errors-of-a-run).",
-    remedy="None is needed: an outage is retried. After another error, the model reads which calls were made.",
-)
-LONG_QUEUE: Final = Check(
-    "long-queue",
-    Action.SAVES,
-    finds="More turns [wait for a later step](admission.md#running-steps) than should stay in memory.",
-    remedy="None is needed: they sleep, and are replayed in order.",
-)
-FATAL_MESSAGE: Final = Check(
-    "fatal-message",
-    Action.SAVES,
-    finds="[A message kills a host](database.md#a-message-that-kills-its-workers) whose log is in PostgreSQL.",
-    remedy="None is needed: the marks that find the message are in the database.",
 )
 
 # Refused at the start
@@ -155,7 +75,7 @@ COPIED_FOLDER: Final = Check(
     "copied-folder",
     Action.REFUSES_START,
     finds="The folder is [a copy](folders.md#a-folder-that-is-a-copy), and would repeat its original's later steps.",
-    remedy="Run `cleancut recover`.",
+    remedy="Run `cleancut recover`. If the folder was only moved, delete `local/main/original`.",
 )
 FORGOTTEN_DATABASE: Final = Check(
     "forgotten-database",
@@ -167,7 +87,8 @@ RENAMED_KIND: Final = Check(
     "renamed-kind",
     Action.REFUSES_START,
     finds="A [kind has been replaced](state.md#renamed-kinds) by another, whose agents would start empty.",
-    remedy="Keep the old `kind=`, or use `renamed_from=`. Declare a kind that is new with `new_kinds=`.",
+    remedy="Keep the old `kind=`, or use `renamed_from=`. Declare a kind that is new with `new_kinds=`, or with "
+    "`cleancut dev --new-kind`.",
 )
 REDEFINED_CLASS: Final = Check(
     "redefined-class",

@@ -1,7 +1,7 @@
 """Decides which errors of steps a handler must not catch. No I/O.
 
 A bank pays, and its answer is lost. A handler that catches the `ConnectionError` keeps the money in its books, and
-spends it again. So the error of a step that is still in doubt ends the attempt instead (``known-outcome``). The
+spends it again. So the error of a step that is still in doubt ends the attempt instead. The
 next attempt finds the open claim, and repeats the step, asks its resolver or parks.
 
 Rules:

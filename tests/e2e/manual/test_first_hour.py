@@ -62,8 +62,8 @@ async def follow(said, cleancut):
 
 async def test_each_waiting_item_links_to_its_task_and_each_printed_command_runs(cleancut, caplog):
     async def look():
-        for name in ("questions", "effects", "dead-letters"):
-            (row,) = (await cleancut(f"{name} list --json"))[name.replace("-", "_")]
+        for name, key in (("questions", "questions"), ("steps", "effects"), ("dead-letters", "dead_letters")):
+            (row,) = (await cleancut(f"{name} list --json"))[key]
             assert row["task"] == TASK
         letter = await cleancut(f"dead-letters show {row['id'][:6]}")
         assert re.search(r'last\):\n +File "[^/]\S*.py", line \d+, in on_claim\n +return claim.cents // 0', letter)

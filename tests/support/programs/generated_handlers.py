@@ -55,8 +55,8 @@ class Down(NotDone):
     pass
 
 
-def delay() -> float:
-    return chance.choice((0, 0, chance.random() * LONGEST))
+def delay(source: random.Random = chance) -> float:
+    return source.choice((0, 0, source.random() * LONGEST))
 
 
 async def work(place: str) -> str:
@@ -160,7 +160,7 @@ class Way:
             case "thread":
                 return await ctx.step(work_in_thread, place)
             case "fails":
-                return await ctx.step(may_fail, place)
+                return await ctx.step(may_fail, place, retry=Retry(attempts=1))  # so that its error can be caught
             case "ask":
                 return await ctx.ask(place, answer=int)
             case "call":
@@ -168,7 +168,7 @@ class Way:
             case "time":
                 return ctx.now().isoformat(), ctx.random.random(), str(ctx.uuid())
             case "sleep":
-                return await ctx.sleep(delay())
+                return await ctx.sleep(delay(random.Random(place)))  # a replay must ask for the same length
             case "pause":
                 await ctx.step(work, f"{place} before")
                 await asyncio.sleep(delay())
@@ -257,8 +257,10 @@ async def until_all_ask(team: Participant, seeds: range, runs: int) -> None:
     """Answer intermediate questions until every handler has run `runs` times and waits at its final question."""
 
     async def all_ask() -> bool:
+        recorded = ways()
         for question in team.questions():
-            if isinstance(question.question, str):
+            # A replay has all answers that it needs. It may list a question that had lost a race.
+            if isinstance(question.question, str) and int(question.question.partition(".")[0]) not in recorded:
                 await team.answer(question.token, chance.randrange(10**6))
         assert not team.parked, team.parked[0].reason
         failed = [letter.reason for letter in team.dead_letters if letter.agent.startswith("drawn")]
