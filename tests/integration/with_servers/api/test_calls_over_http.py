@@ -47,13 +47,14 @@ async def test_a_follower_gives_the_same_reply_for_the_same_token(tmp_path):
         failed = await world.refused("POST", "/v1/agents/link/a/messages?wait=30s", price("a", "wrong"))
         assert failed[:2] == (422, "call-failed")
 
-        circle = await one.call("link/a", Pass(["link/b", "link/a"]))
+        withdrawal = "link/b has withdrawn its call of link/a to break a cycle"
+        with pytest.raises(CallFailed, match=withdrawal):
+            await one.call("link/a", Pass(["link/b", "link/a"]))
 
         async def reported():
-            return (await world.made.get("/v1/status", leader))["alerts"]["totals"]["deadlock"]
+            return withdrawal in " ".join((await cleancut(world.made, at, "status"))[1].split())
 
-        await until(reported, "the circle is reported")
-        assert circle in " ".join((await cleancut(world.made, at, "status"))[1].split())
+        await until(reported, "the cycle is reported")
 
 
 @pytest.mark.thorough(but=["turn"])

@@ -106,14 +106,14 @@ def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path)
     with asyncio.Runner() as runner:
         runner.run(host.__aenter__())
         try:
-            host.ingest_nowait("talker/a", Say("first"))
+            runner.run(host.ingest("talker/a", Say("first")))
             assert runner.run(host.call("talker/a", Say("second"))) == Utterance(2, "second")
         finally:
             runner.run(host.__aexit__(None, None, None))
     asyncio.run(host.wait_member())
 
 
-async def test_participant_calls_from_another_loop_work_or_suggest_the_client(tmp_path, caplog):
+async def test_participant_calls_from_another_loop_work_or_suggest_the_client(tmp_path):
     def in_a_thread():
         assert asyncio.run(host.call("talker/a", Say("hi"))) == Utterance(1, "hi")
         asyncio.run(host.ingest("talker/c", Say("c"), token="t"))
@@ -121,10 +121,9 @@ async def test_participant_calls_from_another_loop_work_or_suggest_the_client(tm
             asyncio.run(host.ingest("talker/b", Say("b"), token="t"))
         with pytest.raises(Refused, match="BlockingClient"):
             host.stream("talker/a", Say("hi"))
-        host.ingest_nowait("talker/d", Say("first"))
-        host.ingest_nowait("no agent's id", Say("lost"))
-        assert asyncio.run(host.call("talker/d", Say("second"))) == Utterance(2, "second")
-        assert "dropped an ingest_nowait message" in caplog.text
+        with pytest.raises(Refused, match="unconfirmed-input"):
+            host.ingest_nowait("talker/d", Say("refused"))
+        assert asyncio.run(host.call("talker/d", Say("first"))) == Utterance(1, "first")
 
     def in_a_child():
         nowait = lambda: host.ingest_nowait("talker/a", Say("hi"))  # noqa: E731

@@ -11,7 +11,7 @@ from tests.support.abrupt import AbruptParticipant
 from tests.support.waiting import until
 
 
-def make(made, name: str, agent: Agent, sink: MemorySink, local) -> Participant:
+def make(made, name: str, agent: Agent, sink: MemorySink, local, **settings) -> Participant:
     return AbruptParticipant(
         agent,
         id=name,
@@ -21,15 +21,16 @@ def make(made, name: str, agent: Agent, sink: MemorySink, local) -> Participant:
         secret_file=str(made.secret_file),
         local=str(local),
         sinks=[sink],
+        **settings,
     )
 
 
 @asynccontextmanager
-async def running(made, sink: MemorySink, local, *agents: Agent):
+async def running(made, sink: MemorySink, local, *agents: Agent, **settings):
     async with AsyncExitStack() as stack:
         found = []
         for number, agent in enumerate(agents, 1):
-            found.append(await stack.enter_async_context(make(made, f"p{number}", agent, sink, local)))
+            found.append(await stack.enter_async_context(make(made, f"p{number}", agent, sink, local, **settings)))
         yield found
 
 

@@ -28,7 +28,7 @@ async def main(cluster, coordinator, store, secret):
     async with Participant(Player("a"), id="a", **settings) as a, Participant(Player("b"), id="b", **settings) as b:
         await a.wait_member()
         await b.wait_member()
-        await a.ingest("player/a", Ball(4))
+        a.ingest_nowait("player/a", Ball(4))
         await over.wait()
 
 over = asyncio.Event()

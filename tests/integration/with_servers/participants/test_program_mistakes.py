@@ -92,7 +92,10 @@ async def test_a_restore_that_lacks_input_is_refused_until_the_loss_is_allowed(t
     async with Participant(Counter("a"), folder=tmp_path):
         await cleancut("epoch restore before --yes", Exit.REFUSED)
         await cleancut("epoch restore start --yes", Exit.REFUSED)
-    await cleancut("epoch restore before --yes")  # its next start decides
+    await cleancut("epoch restore before --yes", Exit.REFUSED)
+    async with Participant(Counter("a"), folder=tmp_path, allow_lost_input=True):
+        pass
+    await cleancut("epoch restore before --yes")
     async with Participant(Counter("a"), folder=tmp_path, allow_lost_input=True) as team:
         assert await team.call("counter/a", Say("")) < 13
 

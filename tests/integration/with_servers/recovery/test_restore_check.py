@@ -137,7 +137,7 @@ async def test_the_plan_is_the_same_by_api_and_command_for_latest_and_by_number_
             assert epoch["state"] == "committed"
             number = str(epoch["epoch"])
             await until(lambda: sink.values == ["tea"], "the receipt is out")
-        async with running(made, sink, local, *after()) as participants:
+        async with running(made, sink, local, *after(), new_kinds=["till"]) as participants:
             await connected(made, participants)
             agents = [participant.agents[0] for participant in participants]
             # A joining participant's probe is deleted a moment later.
