@@ -3,6 +3,7 @@
 * `standing` tells which open turns are *adopted*: those that a release up to 0.8.0 has begun without a script.
 * `adoption` lets the steps of such a turn find their records.
 * `waivers` lists the checks that do not stop it.
+* `forecast` tells ``cleancut check`` what may stop the turns that begin after the upgrade.
 * `digests` has the frozen digests of releases up to 0.4.0.
 * `old_logs` reads the three separate logs of the oldest releases. Only this module does I/O.
 

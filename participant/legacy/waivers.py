@@ -36,6 +36,7 @@ WAIVED: Final = frozenset(
         checks.DROPPED_STEP,
         checks.EXACT_REPLAY,
         checks.INCOMPLETE_CLEANUP,
+        checks.KNOWN_OUTCOME,  # only for an error that the turn has caught before
         checks.MISSING_AWAIT,
         checks.REPEATED_COMMIT,
         checks.RUN_WITHOUT_STEPS,

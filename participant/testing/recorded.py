@@ -11,7 +11,7 @@ import asyncio
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
@@ -25,6 +25,7 @@ from protocol.postgres_url import names_postgres
 
 T = TypeVar("T")
 _LAST: Final = 2**63 - 1
+_SAMPLE_MAX: Final = 10_000
 
 
 class Ledger(NamedTuple):
@@ -34,6 +35,8 @@ class Ledger(NamedTuple):
     """A step's token -> its entry."""
     after: Callable[[int], Iterable[Entry]]
     """An epoch -> the entries that turns resuming from it may reach."""
+    sample: Callable[[], Iterable[Entry]]
+    """A bounded number of entries, the newest if possible."""
 
 
 def in_folder(participant: Path) -> Ledger:
@@ -49,7 +52,12 @@ def in_folder(participant: Path) -> Ledger:
             older = chain(view.archive.loose(), view.archive.closed(epoch, _LAST)) if view.archive else ()
             return [*older, *(entry for entry in view.recent.values() if entry.loose or entry.closed_after >= epoch)]
 
-    return Ledger(look_up, after)
+    def sample() -> Iterable[Entry]:
+        with whole_effects(participant, ledger) as view:
+            older = view.archive.newest(_LAST, "") if view.archive else ()
+            return list(islice(chain(view.recent.values(), older), _SAMPLE_MAX))
+
+    return Ledger(look_up, after, sample)
 
 
 def at_server(url: str, cluster: str, identity: str) -> Ledger:
@@ -84,7 +92,11 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
     except (ConfigError, StoreError):
         close()
         raise
-    return Ledger(rows.get, lambda epoch: chain(rows.loose(), rows.closed(epoch, _LAST)))
+    return Ledger(
+        rows.get,
+        lambda epoch: chain(rows.loose(), rows.closed(epoch, _LAST)),
+        lambda: islice(rows.newest(_LAST, ""), _SAMPLE_MAX),
+    )
 
 
 def _in_redis(url: str, cluster: str, identity: str) -> Ledger:
@@ -108,6 +120,7 @@ def _in_redis(url: str, cluster: str, identity: str) -> Ledger:
     return Ledger(
         lambda token: ask(lambda ledger: ledger.entry(token)),
         lambda epoch: ask(lambda ledger: ledger.perhaps_undone(None, closed_from=epoch)),
+        lambda: ask(lambda ledger: ledger.perhaps_undone(None))[:_SAMPLE_MAX],  # it has no index by time
     )
 
 

@@ -15,6 +15,7 @@ from participant.agents.hosting.cancelling import later_turns
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.replay.binding import Moment
 from participant.agents.replay.earlier import read_earlier
+from participant.agents.replay.history import Standing
 from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
@@ -223,6 +224,7 @@ class Rehearsal:
                     advice = "If the real result can change the later steps, use ctx.patched"
                     self._add("warning", agent, f"its turn was replayed as if {assumed}. {advice}")
             self._report_reworded(self._withdrawn_questions() - withdrawn_before)
+            self._note_replayed_steps()
         finally:
             scheduler.stop()
             self._steps.stop()
@@ -238,6 +240,14 @@ class Rehearsal:
         has_advanced = self._events_seen.get(host.id, 0) != run.history.at
         self._events_seen[host.id] = run.history.at
         return has_advanced or run.sequencer.is_delivering
+
+    def _note_replayed_steps(self) -> None:
+        for host in self._hosts.values():
+            run = None if host.turn is None else existing_run(host.turn.context)
+            for record in () if run is None else run.calls_made():
+                if record.traits.standing is not Standing.UNKNOWN:
+                    step = host.id.partition("/")[0], plain_name(record.position[1])
+                    self._report.replayed_steps[step] = record.traits
 
     def _withdrawn_questions(self) -> set[str]:
         return {token for token, entry in self._entries.items() if entry.reason == WITHDRAWN}

@@ -16,6 +16,8 @@ from protocol.errors import ABOUT_PROGRAM
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from participant.agents.replay.history import Traits
+
 _BLOCKED_EVENTS: Final = frozenset(
     {
         "socket.connect",
@@ -55,6 +57,8 @@ class Report(logging.Handler):
         """For each name of ``ctx.patched`` that an open turn has reached: the agents that need its old branch."""
         self.with_dead_letters: set[str] = set()
         """Agents whose dead letters have recorded work, so that a retry may need the old branch of any patch."""
+        self.replayed_steps: dict[tuple[str, str], Traits] = {}
+        """How the code declares the steps that open turns have reached, by kind of agent and name."""
         self.needs_patch = False
         """Whether an open turn makes other calls than it has recorded, which ``ctx.patched`` would avoid."""
         self.errors: list[str] = []

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.agent import Agent
+from participant.effects.entries import plain_name
+from participant.legacy.forecast import forecast
 from participant.runtime.offline.folder_reader import has_turn_log, logged_sinks, participants_in
 from participant.runtime.participant import Participant
 from participant.runtime.persistence.disk.folder import read_redirect
-from participant.runtime.shared.program import Program
+from participant.runtime.shared.program import RENAMED_KIND_REMEDY, Program
 from participant.sinks.memory import MemorySink
 from participant.sources import Source, idle_readers
 from participant.state.encoding.serializers import allow_own_pickle
@@ -22,6 +24,7 @@ from participant.testing.check.assumptions import NoSteps
 from participant.testing.check.epoch import EpochTrial
 from participant.testing.check.report import Report
 from participant.testing.recorded import at_server, in_folder
+from protocol import checks
 from protocol.control.catalogs import Catalog, CatalogStatus
 from protocol.epochs.contents import decode_outputs
 from protocol.epochs.packs import ChunkReader
@@ -32,12 +35,13 @@ from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.verify import newest_epoch
 from protocol.sources import READER_KIND_PREFIX
 from protocol.storage import open_store
-from protocol.system.folder import LOCAL_NAME, local_root, read_description
+from protocol.system.folder import LOCAL_NAME, ORIGINAL_NAME, local_root, read_description
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.steps.interruptions import Interruptions
+    from participant.testing.recorded import Ledger
     from protocol.ports import ObjectStore
     from protocol.restore.last_program import LastProgram
 
@@ -59,9 +63,11 @@ class Check(NamedTuple):
 
     def interruptions(self) -> dict[str, Interruptions]:
         """What a crash does to the tools and nodes of each kind that has any."""
-        classes = dict.fromkeys(item if _is_class(item) else type(item) for item, _ in _flat(self.given))
-        listings = {cls.kind: cls.__cleancut_interruptions__() for cls in classes}
+        listings = {cls.kind: cls.__cleancut_interruptions__() for cls in self._classes()}
         return {kind: listing for kind, listing in listings.items() if listing is not None and listing.items}
+
+    def _classes(self) -> list[type[Agent]]:
+        return list(dict.fromkeys(item if _is_class(item) else type(item) for item, _ in _flat(self.given)))
 
     def of_epoch(
         self,
@@ -98,11 +104,18 @@ class Check(NamedTuple):
         app = self._app(store, epoch, last, report)
         logs = [path for path in participants_in(local) if has_turn_log(path)] if local.is_dir() else []
         sinks = {*_sinks_in(store, epoch), *(name for path in logs for name in logged_sinks(path))}
+        # The folder's checks protect a program that runs. This copy runs no turn and no step.
+        for marker in local.glob(f"*/{ORIGINAL_NAME}"):
+            marker.unlink()
+        kinds = {kind for cls in self._classes() for kind in cls.__cleancut_kinds__}
+        if last is not None:
+            _warn_of_renamed_kind(last, kinds, report)
         participant = Participant(
             *app.agents,
             hosts=app.hosts,
             folder=folder,
             database="",
+            new_kinds=sorted(kinds),
             durability="turn" if logs else "epoch",
             sinks=[MemorySink(name) for name in sorted(sinks)],
             hooks=[NoSteps()],  # type: ignore[list-item]
@@ -145,7 +158,28 @@ class Check(NamedTuple):
         trial = EpochTrial(program, store, manifest, ledgers, allowed, report)
         with report.sealed():
             asyncio.run(trial.run(allow_unclaimed=self.allow_unclaimed, seconds=self.seconds, run_nodes=self.run_nodes))
+        for ledger in ledgers.values():
+            _forecast_stops(program, ledger, report)
         return trial
+
+
+def _forecast_stops(program: Program, ledger: Ledger, report: Report) -> None:
+    # A chat's steps are its adapter's.
+    classes = (cls for cls in program.classes if cls.__cleancut_adapter__.transcript is None)
+    kinds = {kind for cls in classes for kind in cls.__cleancut_kinds__}
+    for entry in ledger.sample():
+        kind = entry.agent.partition("/")[0]
+        if kind in kinds and (stop := forecast(entry, report.replayed_steps.get((kind, plain_name(entry.name))))):
+            report.add("warning", entry.agent, stop)
+
+
+def _warn_of_renamed_kind(last: LastProgram, kinds: set[str], report: Report) -> None:
+    """The check does not know the program's ``new_kinds=``, so it cannot tell whether the start would be refused."""
+    removed = (last.kinds & last.used) - kinds
+    added = kinds.difference(last.kinds, last.used)
+    if removed and added:
+        mistake = f"the kind {min(removed)} is gone and {min(added)} is new, so the start may be refused"
+        report.add("warning", "", checks.RENAMED_KIND.describe(f"{mistake}. {RENAMED_KIND_REMEDY}"))
 
 
 async def _start_and_leave(participant: Participant, report: Report) -> str:
