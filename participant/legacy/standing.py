@@ -11,7 +11,7 @@ Rules:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.before_commit import from_entry, standing_in
 from participant.agents.replay.history import Standing
@@ -22,7 +22,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.replay.earlier import EarlierRuns
+    from participant.agents.replay.history import ReplayHistory
     from protocol.epochs.journal import FinishedStep
+
+_OLD_RECORDS: Final = b"cleancut adopted records"
 
 
 def standing_of(earlier: EarlierRuns, journal: Iterable[FinishedStep], inherited: Standing) -> Standing:
@@ -47,6 +50,16 @@ def _is_work(entry: FinishedStep) -> bool:
     if entry.kind == CALL:
         return not decode_note(entry.result).read
     return entry.kind == Kind.STEP
+
+
+def note_old_records(history: ReplayHistory) -> None:
+    """At its first replay, note that the earlier release itself has recorded calls in an adopted turn."""
+    history.record_read(_OLD_RECORDS, b"")
+
+
+def has_old_records(history: ReplayHistory) -> bool:
+    """False for a turn that has only inherited its adoption. Its records are those of this release."""
+    return _OLD_RECORDS in history.reads
 
 
 def inherited_standing(before_commit: FinishedStep | None, code_version: int) -> Standing:

@@ -94,8 +94,11 @@ class OpenTurn:
 
 
 @contextlib.asynccontextmanager
-async def redeployed(folder, first, *later, durability="turn", sinks=()):
-    """Start a turn that runs `first` and then waits for an answer. Deploy each of `later` in turn."""
+async def redeployed(folder, first, *later, durability="turn", sinks=(), begun_by=contextlib.nullcontext):
+    """Start a turn that runs `first` and then waits for an answer. Deploy each of `later` in turn.
+
+    `begun_by` may be `tests.support.old_turns.as_earlier_release`.
+    """
     BOOK.clear()
     Clerk.body = first
     with pytest.MonkeyPatch.context() as patch:
@@ -105,8 +108,9 @@ async def redeployed(folder, first, *later, durability="turn", sinks=()):
         async with Cluster(agents, local=str(folder), durability=durability, sinks=sinks) as cluster:
             await cluster.epoch()
             turn = OpenTurn(cluster, durability)
-            await turn.participant.ingest("clerk/main", Say("go"), token="go", call=True)
-            await cluster.idle()
+            with begun_by():
+                await turn.participant.ingest("clerk/main", Say("go"), token="go", call=True)
+                await cluster.idle()
             for body in later:
                 await turn.deploy(body)
             yield turn

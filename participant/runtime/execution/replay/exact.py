@@ -180,15 +180,9 @@ class ExactReplay:
             elif not self._leave_if_accepted(effect.departure.wanted):
                 self._hold(self._explain(effect.departure, wanted))
         if self._run.records.adoption is not None:
-            self._save_adoption()
+            self._run.save_adoption()
         if self.after_replay is not None and not (self._is_held or self.is_behind):
             self.after_replay()
-
-    def _save_adoption(self) -> None:
-        """Write an adopted turn's script without waiting for its next side effect, so that it binds the next deploy."""
-        run = self._run
-        if run.history.due and run.history.lines and not (self._is_held or run.has_threads):
-            run.store.persist_soon(durable=True)
 
     def _warn_of_departure(self, line: Line) -> None:
         context = self._run.context

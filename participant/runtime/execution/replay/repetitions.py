@@ -12,6 +12,7 @@ from participant.agents.replay.history import Standing
 from participant.agents.steps.identity import Identity, Match, compare, decode_identity
 from participant.agents.steps.rules import AskCall, Call, StepCall, outcome_of
 from participant.effects.entries import Kind, took_effect
+from participant.legacy.standing import has_old_records
 from participant.runtime.execution.replay.identities import identify_again
 from participant.state.held import has_changed
 from protocol import checks
@@ -161,7 +162,7 @@ class RestartedHandler:
             committed, something_else_came_next=has_passed_records, has_read_committed=context.has_read_committed
         )
         # An earlier release let a loop of equal steps continue. Without any sign of a loop, that could pay twice.
-        follows_records = not has_passed_records and bool(run.records.earlier.event_count or run.history.sleeps())
+        follows_records = not has_passed_records and has_old_records(run.history)
         if verdict is Repetition.STOP and (committed.in_loop or follows_records):
             mistake = f"agent {context.self_id} repeats {committed.name} after a commit. In a loop, read ctx.committed"
             return Repetition.RUN if context.waives(checks.REPEATED_COMMIT, mistake) else verdict

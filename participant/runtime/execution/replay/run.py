@@ -182,6 +182,8 @@ class HandlerRun(RunState):
         history.turn_id = self.context.turn_id
         history.name = in_step("", self.context.within)
         history.is_code_accepted = bool(journal) and acceptance.is_accepted(journal, records.code_version)
+        if records.adoption is not None:
+            self.matching.after_adoption = self.save_adoption
         script = None if self.exact is None else self.exact.load()
         if script is None and history.script_origin is not None:
             history.drop_script()
@@ -196,6 +198,15 @@ class HandlerRun(RunState):
                 self.cancelling.event.was_seen = True
         self.matching.match_waiting()
         sequencer.changed()
+
+    def save_adoption(self) -> None:
+        """Write an adopted turn's script and new identities soon. Its next side effect may follow the next deploy."""
+        if self.sequencer.closed or self.has_threads:
+            return
+        if self.exact is not None and self.exact.script is not None:
+            self.exact.script.keep_pending()  # a run is not idle while a step runs, which may take days
+        if self.history.due:
+            self.store.persist_soon(durable=True)
 
     def history_or_postpone(self) -> ReplayHistory:
         """Return the replay history to a caller that cannot await it."""

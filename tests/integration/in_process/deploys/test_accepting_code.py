@@ -232,8 +232,7 @@ async def test_an_accepted_step_that_may_repeat_a_side_effect_still_parks(tmp_pa
         assert [turn.cause for turn in await shop.blocked()] == ["held"]
 
 
-@pytest.mark.parametrize("strict", [2, 3])
-async def test_one_decision_also_releases_the_hold_of_an_edited_wait(tmp_path, strict):
+async def test_one_decision_also_releases_the_hold_of_an_edited_wait(tmp_path):
     async def two_waits(ctx):
         await ctx.sleep(1)
         await ctx.sleep("30d")

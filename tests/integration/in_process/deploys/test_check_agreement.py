@@ -103,7 +103,7 @@ class Shop:
         exec(source, vars(self.app))
 
     def running(self):
-        return Participant(hosts=[self.app.order, self.app.Stock], folder=self._root / "data", strict=True)
+        return Participant(hosts=[self.app.order, self.app.Stock], folder=self._root / "data")
 
     async def check(self, edits):
         """Return the findings for the edited program, by level."""

@@ -1,4 +1,4 @@
-"""What ``cleancut check`` and a run's status say about edited waits."""
+"""What ``cleancut check`` and a run's status say about waits that were edited along with an upgrade."""
 
 import asyncio
 import shutil
@@ -11,6 +11,7 @@ from cleancut import Participant
 from participant.state.warn_once import warn_once
 from participant.testing.check.run import Check
 from protocol.restore.last_program import read_last_program
+from tests.support.old_turns import as_earlier_release
 from tests.support.waiting import until
 
 PROGRAM = """
@@ -34,12 +35,11 @@ async def expense(ctx: WorkflowContext) -> None:
 MANAGER = 'await ctx.ask("Manager?", intent=5)'
 LEGAL_FIRST = MANAGER, f'await ctx.ask("Legal?", intent=5); {MANAGER}'
 EDITS = {
-    "removed question": (2, (MANAGER, "pass"), []),
-    "added question": (1, LEGAL_FIRST, [("problem", "takes the answer to another question")]),
-    "unreached question": (2, (MANAGER, f"await ctx.receive(Receipt); {MANAGER}"), [("untried", "Manager?")]),
-    "renamed field": (2, ("cents", "amount"), [("problem", "renamed-field")]),
-    "longer sleep": (1, ("1d", "30d"), [("warning", "inherited-deadline")]),
-    "longer sleep at level 2": (2, ("1d", "30d"), []),
+    "removed question": ((MANAGER, "pass"), []),
+    "added question": (LEGAL_FIRST, [("problem", "takes the answer to another question")]),
+    "unreached question": ((MANAGER, f"await ctx.receive(Receipt); {MANAGER}"), [("untried", "Manager?")]),
+    "renamed field": (("cents", "amount"), [("problem", "renamed-field")]),
+    "longer sleep": (("1d", "30d"), []),
 }
 
 
@@ -50,8 +50,13 @@ def load(monkeypatch, source):
     return app
 
 
-async def run_until_sleep(app, folder, strict):
-    async with Participant(hosts=[app.expense], folder=folder, strict=strict) as team:
+async def run_until_sleep(app, folder):
+    with as_earlier_release():
+        await _run_until_sleep(app, folder)
+
+
+async def _run_until_sleep(app, folder):
+    async with Participant(hosts=[app.expense], folder=folder) as team:
         await team.client.start(app.expense, "1")
         await team.ingest("expense/1", app.Receipt(5))
         for text in ("Manager?", "Finance?"):
@@ -72,15 +77,15 @@ async def findings_for(app, tmp_path):
 
 async def test_check_passes_the_removal_of_the_last_answered_question(tmp_path, monkeypatch):
     # No later event makes the replay drop that answer.
-    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data", strict=2)
+    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data")
     app = load(monkeypatch, PROGRAM.replace('await ctx.ask("Finance?", intent=5)', "pass"))
 
     assert await findings_for(app, tmp_path) == []
 
 
-@pytest.mark.parametrize(("strict", "edit", "expected"), EDITS.values(), ids=EDITS)
-async def test_check_reports_each_edit_once(tmp_path, monkeypatch, strict, edit, expected):
-    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data", strict)
+@pytest.mark.parametrize(("edit", "expected"), EDITS.values(), ids=EDITS)
+async def test_check_reports_each_edit_once(tmp_path, monkeypatch, edit, expected):
+    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path / "data")
 
     findings = await findings_for(load(monkeypatch, PROGRAM.replace(*edit)), tmp_path)
 
@@ -91,10 +96,10 @@ async def test_check_reports_each_edit_once(tmp_path, monkeypatch, strict, edit,
 
 
 async def test_the_status_of_a_held_run_gives_the_reason(tmp_path, monkeypatch, caplog):
-    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path, strict=2)
+    await run_until_sleep(load(monkeypatch, PROGRAM), tmp_path)
     app = load(monkeypatch, PROGRAM.replace(*LEGAL_FIRST))
 
-    async with Participant(hosts=[app.expense], folder=tmp_path, strict=2) as team:
+    async with Participant(hosts=[app.expense], folder=tmp_path) as team:
         run = await team.client.start(app.expense, "1")
         await until(lambda: "is waiting for compatible code" in caplog.text)
         (wait,) = (await run.status()).waits

@@ -5,13 +5,13 @@ line is a command. After ``->`` it has what the turn then does: its actions, ``h
 Without an arrow, it must do nothing.
 
     start CODE     CODE is a list of expressions of `vocabulary`, with semicolons between them. Nested code has ``&``
+    old CODE       the same, but an earlier release runs it until the next crash
     deploy CODE    a crash, and new code
     setting CODE   a crash, and other behaviour under the same code version, as after a changed environment variable
     restart        a crash
     restore        an epoch, a crash, and a restore of that epoch
     rollback       a crash, a restore of the newest epoch, and the first code
     revert         a crash, and the first code
-    level N        the level of ``strict`` from the next start on. It begins as 3
     rates down|up  whether `look_up` fails from now on
     says TEXT      the reason of the hold contains this
     advance TIME, send MESSAGE, answer, cancel
@@ -28,6 +28,7 @@ import pytest
 from cleancut import Agent, Backoff, Context, NotDone, Rejected, Retry, Say, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import records
+from tests.support.old_turns import as_earlier_release
 from tests.support.waiting import until
 
 world = SimpleNamespace()
@@ -134,6 +135,7 @@ def vocabulary(ctx):
     return {
         **{function.__name__: function for function in (Signed, reject, fail_once, start_child, do_bound, *blocks)},
         "do": lambda what, *details, **options: ctx.step(act, what, *details, name=what, idempotent=True, **options),
+        "repeat": lambda what: ctx.step(act, what, name=what, repeatable=True),
         "do_as": lambda name, what: ctx.step(act, what, name=name, idempotent=True),
         "pay_to": lambda account: ctx.step(refuse, account, idempotent=True),
         "hang": lambda: ctx.step(hang, idempotent=True),
@@ -261,9 +263,12 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
     monkeypatch.setattr(records, "code_version", lambda *_: world.version)
     agent = {"workflow": "job/1", "agent": "clerk/1", "plain": "plain/1"}[form]
     codes = []
-    level = int(lines[0].split()[1]) if lines[0].startswith("level") else 3
-    settings = {"durability": "turn" if source == "log" else "epoch", "strict": level, "idle_after": None}
-    async with Cluster(hosts=[job, errand, Clerk, Plain, Desk], local=str(tmp_path), **settings) as cluster:
+    old_release = contextlib.ExitStack()
+    settings = {"durability": "turn" if source == "log" else "epoch", "idle_after": None}
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(old_release)
+        hosts = [job, errand, Clerk, Plain, Desk]
+        cluster = await stack.enter_async_context(Cluster(hosts=hosts, local=str(tmp_path), **settings))
 
         def load(code, *, is_edit=True):
             codes.append(code)
@@ -273,6 +278,7 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
         async def deploy(code, source=source, **how):
             epoch = await cluster.epoch() if source == "epoch" else None
             await cluster.crash(cluster.participant_of(agent).id)
+            old_release.close()
             load(code, **how)
             world.is_hanging = False
             await (cluster.resume() if source == "log" else cluster.restore(epoch))
@@ -291,7 +297,9 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
             verb, _, argument = command.strip().partition(" ")
             world.done = []
             match verb:
-                case "start":
+                case "start" | "old":
+                    if verb == "old":
+                        old_release.enter_context(as_earlier_release())
                     load(argument)
                     start = cluster.client.start(job, "1") if form == "workflow" else cluster.send(agent, Say("go"))
                     await start
@@ -305,9 +313,6 @@ async def play_scenario(tmp_path, monkeypatch, form, lines, source):
                     await deploy(codes[0], source="ledger")
                 case "revert":
                     await deploy(codes[0])
-                case "level":
-                    cluster._strict = int(argument)
-                    continue
                 case "rates":
                     world.is_down = argument == "down"
                     continue

@@ -118,14 +118,14 @@ async def test_old_code_replays_and_preserves_the_logged_changes_of_new_fields(c
     assert cluster["till/canary"].totals == NewTotals(refunds=1, vouchers=3)
 
 
-async def test_level_2_accepts_a_timer_that_only_the_other_release_handles(tmp_path):
+async def test_a_timer_that_only_the_other_release_handles_is_accepted(tmp_path):
     class EagerTill(OldTill, kind="till"):
         @handler
         def on_say(self, ctx: Context, say: Say) -> None:
             ctx.after(60, Voucher(say.text))
 
     groups = [EagerTill("a")], [EagerTill("canary")]
-    async with Cluster(*groups, local=str(tmp_path), durability="turn", strict=2) as cluster:
+    async with Cluster(*groups, local=str(tmp_path), durability="turn") as cluster:
         with pytest.raises(CallFailed, match="unhandled-timer"):
             await cluster.call("till/a", Say("before the rollout"))
         await deploy(cluster, "p2", NewTill("canary"))

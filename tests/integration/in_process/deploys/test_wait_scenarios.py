@@ -1,11 +1,12 @@
 """Runs the scenarios of edited waits in ``wait_scenarios``, with records from a log, an epoch or the ledger.
 
+A script would hold nearly all of these edits. They are judged as here when a turn is adopted, so no turn has one.
+
 A scenario starts with ``== title``. Each line is a command. After ``->`` it has what the workflow then does: the names
 of its actions, ``held``, ``parked`` or ``ends``. Without an arrow, it must do nothing.
 
     start CODE     CODE is a list of expressions of `vocabulary`, with semicolons between them
     legacy CODE    the same, but without a description of each wait, as in the data of release 0.6.0
-    strict CODE    like start, under strict=2
     deploy CODE    a crash, and new code
     race CODE      like deploy, and the open question is answered just before the new code can withdraw it
     stall CODE     like race, but the code gets no further until the next crash
@@ -30,9 +31,16 @@ from participant.runtime.execution.edits.edited_waits import EditedWaits
 from participant.runtime.execution.replay import records
 from participant.runtime.execution.steps.questions import Questions
 from participant.workflows.messages import RUNNING, Describe
+from tests.support.old_turns import without_scripts
 
 world = SimpleNamespace(code="", version=1, done=[])
 DAILY = Retry(attempts=99, backoff=Backoff(first=86_400, maximum=86_400))
+
+
+@pytest.fixture(autouse=True)
+def _tolerant_rules():
+    with without_scripts():
+        yield
 
 
 @dataclass
@@ -191,8 +199,7 @@ async def play_scenario(tmp_path, monkeypatch, lines, source):
     write_record = EditedWaits._write
     codes = []
     durability = "turn" if source == "log" else "epoch"
-    options = {"strict": 2} if lines[0].startswith("strict") else {}
-    async with Cluster(hosts=[job, signing, Desk], local=str(tmp_path), durability=durability, **options) as cluster:
+    async with Cluster(hosts=[job, signing, Desk], local=str(tmp_path), durability=durability) as cluster:
 
         def load(code):
             codes.append(code)
@@ -215,7 +222,7 @@ async def play_scenario(tmp_path, monkeypatch, lines, source):
             verb, _, argument = command.strip().partition(" ")
             world.done = []
             match verb:
-                case "start" | "strict" | "legacy":
+                case "start" | "legacy":
                     if verb == "legacy":
                         monkeypatch.setattr(EditedWaits, "_write", lambda *_: None)
                     load(argument)

@@ -67,7 +67,7 @@ def program(insurer):
 @pytest.mark.parametrize(("error", "outcome"), [(StepFailed, "voided"), (ConnectionError, "issued")])
 async def test_a_cancelled_step_runs_again_only_if_its_group_is_retried(error, outcome, kind, durability):
     insurer = Insurer(error("no charge"))
-    async with Cluster(hosts=program(insurer), durability=durability, strict=True) as cluster:
+    async with Cluster(hosts=program(insurer), durability=durability) as cluster:
         await cluster.epoch()
         await cluster.client.ingest(f"{kind}/1", Say("sell"), token="1")
         await until(lambda: insurer.done)

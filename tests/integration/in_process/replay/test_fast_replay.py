@@ -1,4 +1,4 @@
-"""At ``strict=3``, a replay is not held for a call that it makes only because it is faster than its first run.
+"""A replay is not held for a call that it makes only because it is faster than its first run.
 
 The first run times out behind a rate limiter, and then pays. The replay finds the limiter free.
 """
@@ -93,7 +93,7 @@ class Till(Agent, kind="till"):
 async def test_the_replay_finishes_and_bills_once(tmp_path, pay, checkout, fallback):
     vars(world).update(bills=[], results=[], is_restarted=False, is_paused=False)
     vars(world).update(pay=pay, checkout=checkout, fallback=fallback)
-    async with Cluster(hosts=[Shop, Till], local=str(tmp_path), durability="turn", strict=3) as cluster:
+    async with Cluster(hosts=[Shop, Till], local=str(tmp_path), durability="turn") as cluster:
         await cluster.send("shop/ann", Go())
         await until(lambda: world.is_paused)
         await cluster.crash("p1")

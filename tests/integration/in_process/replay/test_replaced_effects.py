@@ -1,4 +1,4 @@
-"""Under strict, a payment is not repeated when an edit or a retry moves it between a step and another agent."""
+"""A payment is not repeated when an edit or a retry moves it between a step and another agent."""
 
 import asyncio
 
@@ -105,12 +105,6 @@ async def test_a_new_side_effect_waits_for_the_task_that_replays_the_old_one(tmp
     async with redeployed(tmp_path, before, after) as turn:
         await turn.result()
     assert BOOK == ["ann", "ann"]
-
-
-@pytest.mark.parametrize(("old", "new"), BOTH_WAYS)
-async def test_a_program_without_strict_is_not_stopped(tmp_path, old, new):
-    async with redeployed(tmp_path, old, new) as turn:
-        assert await turn.result() == "receipt ann"
 
 
 @pytest.mark.thorough(but=["by_step-by_send-turn", "by_step-by_committed_send-epoch", "by_call-by_committed_send-turn"])

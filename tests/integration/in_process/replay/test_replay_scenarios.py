@@ -1,7 +1,8 @@
 """Runs the scenarios of the replay rule in ``replay_scenarios``, with records from a log, an epoch or the ledger.
 
-A scenario starts with ``== KIND: title``. The kind is ``agent`` or ``workflow``, with ``strict`` before it if needed.
-Its ``records:`` are the calls of the first run. Each further section is a replay, after one of these:
+A scenario starts with ``== KIND: title``. The kind is ``agent`` or ``workflow``, and it runs both as a turn of
+this release and as an adopted one, unless ``new`` or ``old`` precedes it. No turn has a script, which would hold most
+edits first. Its ``records:`` are the calls of the first run. Each further section is a replay, after one of these:
 
     restart:     a crash
     deploy:      a crash, and new code
@@ -14,6 +15,7 @@ A line is an expression of `vocabulary`. Calls are numbered as they happen, and 
 """
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 import time
@@ -27,8 +29,15 @@ import pytest
 from cleancut import Agent, Context, DeadLetter, DidNotHappen, Say, StepFailed, WorkflowContext, handler, once, workflow
 from cleancut.testing import Cluster
 from participant.runtime.execution.replay import records
+from tests.support.old_turns import as_earlier_release, without_scripts
 
 world = SimpleNamespace(count=0, lines=[], results=[], version=1)
+
+
+@pytest.fixture(autouse=True)
+def _tolerant_rules():
+    with without_scripts():
+        yield
 
 
 async def pay(*_values) -> int:
@@ -142,7 +151,9 @@ def read_scenarios():
                     sections.append((line.removesuffix(":"), []))
             # A rollback also undoes the turn of a called agent, so it is that agent which compares a changed call.
             for source in ["log", "epoch"] if "-> fails" in text else ["log", "epoch", "ledger"]:
-                yield pytest.param(heading.partition(":")[0], sections, source, id=f"{path.stem}: {heading}: {source}")
+                *ages, kind = heading.partition(":")[0].split()
+                for age in ages or ["new", "old"]:
+                    yield pytest.param(kind, age, sections, source, id=f"{path.stem}: {heading}: {age}, {source}")
 
 
 async def run_until_waiting(cluster, agent):
@@ -167,20 +178,21 @@ def stops_of(participant):
     return causes + ["fails" for _ in participant.dead_letters]
 
 
-@pytest.mark.parametrize(("kind", "sections", "source"), list(read_scenarios()))
-async def test_each_call_gets_its_verdict(tmp_path, monkeypatch, kind, sections, source):
+@pytest.mark.parametrize(("kind", "age", "sections", "source"), list(read_scenarios()))
+async def test_each_call_gets_its_verdict(tmp_path, monkeypatch, kind, age, sections, source):
     # A real deploy starts a new process, which computes its code version again.
     monkeypatch.setattr(records, "code_version", lambda _, module: world.version + world.edits * bool(module))
     (_, world.lines), *replays = sections
     world.count = 0
     world.version = 1
     world.edits = 0
-    agent = f"{kind.removeprefix('strict ')}/main"
+    agent = f"{kind}/main"
     durability = "turn" if source == "log" else "epoch"
-    settings = {"local": str(tmp_path), "durability": durability, "strict": kind.startswith("strict")}
+    settings = {"local": str(tmp_path), "durability": durability}
     async with Cluster(hosts=[Clerk, Bank, process], **settings) as cluster:
-        await cluster.send(agent, Say("go"))
-        await run_until_waiting(cluster, agent)
+        with as_earlier_release() if age == "old" else contextlib.nullcontext():
+            await cluster.send(agent, Say("go"))
+            await run_until_waiting(cluster, agent)
         assert len(world.results) == len(world.lines)
         for number, (cause, lines) in enumerate(replays, start=2):
             count_before = world.count

@@ -140,8 +140,8 @@ async def order(ctx: WorkflowContext) -> None:
 
 
 @contextlib.asynccontextmanager
-async def restarted_checkout(folder, form="agent", strict=0):
-    async with Cluster(hosts=[Shop, Till, order], local=str(folder), durability="turn", strict=strict) as cluster:
+async def restarted_checkout(folder, form="agent"):
+    async with Cluster(hosts=[Shop, Till, order], local=str(folder), durability="turn") as cluster:
         await (cluster.send("shop/ann", Go()) if form == "agent" else cluster.client.start(order, "7"))
         await until(lambda: world.is_paused)
         await cluster.crash("p1")
@@ -163,15 +163,13 @@ VARIANTS = {
 }
 
 
-@pytest.mark.thorough(but=[f"{variant}-{case}" for variant in VARIANTS for case in ("agent-0-True", "workflow-2-True")])
-@pytest.mark.parametrize(
-    ("form", "strict", "has_outage"),
-    [("agent", 0, True), ("agent", 1, True), ("agent", 2, False), ("workflow", 0, False), ("workflow", 2, True)],
-)
+@pytest.mark.thorough(but=[f"{variant}-{case}" for variant in VARIANTS for case in ("agent-True", "workflow-True")])
+@pytest.mark.parametrize("has_outage", [False, True])
+@pytest.mark.parametrize("form", ["agent", "workflow"])
 @pytest.mark.parametrize("variant", VARIANTS)
-async def test_the_customer_is_billed_once(tmp_path, variant, form, strict, has_outage):
+async def test_the_customer_is_billed_once(tmp_path, variant, form, has_outage):
     vars(world).update(VARIANTS[variant], has_outage=has_outage)
-    async with restarted_checkout(tmp_path, form, strict):
+    async with restarted_checkout(tmp_path, form):
         assert (world.results, world.bills) == (["card"], ["card"])
 
 

@@ -9,7 +9,7 @@ What earlier runs have left:
     record NAME [FLAG...]     A step with a result. Flags: open, harmless, repeatable, edited, failed-attempt,
                               in:TIMEOUT.
     event NAME... after N     A batch of the replay history, delivered after N calls had started.
-    script NAME...            The lines of a turn under strict=3. With edited_script, other code has written them.
+    script NAME...            The lines of a turn. With edited_script, other code has written them.
 
 What the driver reports:
 
@@ -19,7 +19,7 @@ What the driver reports:
     cancel [nested-replay]
     idle [FLAG...]            Flags: io, stalled, held, cleanup, commit, unmatched, and for:SECONDS to poll that long.
     fail NAME                 The attempt ends with this step's error, or by this timeout.
-    request NAME, proceed     Under strict=3: the handler asks for this, or would do something new.
+    request NAME, proceed     The handler asks for this, or would do something new.
     accept, committed, closed
 
 ``history`` shows the events, with ``+`` between those of a batch.
@@ -47,7 +47,6 @@ from participant.agents.replay.machine import ReplayMachine
 from participant.agents.replay.script import Script
 from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.matching import Matcher
-from protocol import checks
 
 POLL_SECONDS = 0.02
 
@@ -139,13 +138,13 @@ class Scenario:
     def step(self, event):
         if self.past is None:
             self.past = Past(self.records, self.events, self.earlier, self.failures)
-            situation = Situation(checks.NONE, is_cancelled=False, is_automatic_retry=bool(self.failures))
+            situation = Situation(is_cancelled=False, is_automatic_retry=bool(self.failures))
             unreached = Unreached(self.past, lambda: situation)
             script = None
             if self.lines:
                 self.past.history.lines = self.lines
                 self.past.history.script_origin = Origin(0, 0, self.script_version)
-                script = Script(unreached, checks.enabled(strict=3), is_restarted=False)
+                script = Script(unreached, is_restarted=False)
             self.machine.step(events.Loaded(unreached, has_same_past=False, script=script), self.now)
         return self.machine.step(event, self.now)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from participant.agents.replay.binding import ROWS, Facts, Moment, Sort, binds
-from protocol import checks
 from tests.unit.participant.agents.replay.scenario import play
 
 PAGE = (Path(__file__).parents[5] / "docs/design/turns.md").read_text(encoding="utf-8")
@@ -15,19 +14,15 @@ COLUMNS = ("failed_attempt", "edited", "cancelled")
 NOTHING = dict.fromkeys(Facts.__annotations__, False)
 
 
-def level_of(row):
-    return 0 if row.check is None else row.check.level
-
-
 def printed_rows():
-    yield "| record | of a failed attempt | edited | cancelled | from level | other facts | binds before | because |"
-    yield "| --- | --- | --- | --- | --- | --- | --- | --- |"
+    yield "| record | of a failed attempt | edited | cancelled | other facts | binds before | because |"
+    yield "| --- | --- | --- | --- | --- | --- | --- |"
     for row in ROWS:
         sorts = "any line" if Sort.READING in row.sorts else ", ".join(sort.value for sort in row.sorts)
         columns = [{True: "yes", False: "no", None: "any"}[row.facts.get(name)] for name in COLUMNS]
         others = [f"{'' if holds else 'not '}`{name}`" for name, holds in row.facts.items() if name not in COLUMNS]
         moments = ", ".join(moment.value for moment in row.moments)
-        yield f"| {' | '.join([sorts, *columns, str(level_of(row)), ', '.join(others), moments, row.reason])} |"
+        yield f"| {' | '.join([sorts, *columns, ', '.join(others), moments, row.reason])} |"
 
 
 def test_the_page_shows_the_rows():
@@ -44,38 +39,34 @@ def test_the_worked_crash_runs_on_the_machine():
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.reason)
 def test_each_row_is_the_only_reason_for_some_record(row):
     """A row that others cover could be deleted. The facts that it leaves open are tried all false, and all true."""
-    others = [other for other in ROWS if other is not row and level_of(other) <= level_of(row)]
-    enabled = checks.enabled(strict=level_of(row))
+    others = [other for other in ROWS if other is not row]
     needed = []
     for moment, sort, default in itertools.product(row.moments, row.sorts, (False, True)):
         facts = dict.fromkeys(NOTHING, default) | row.facts
-        assert binds(moment, sort, facts, enabled)
+        assert binds(moment, sort, facts)
         rivals = (other for other in others if moment in other.moments and sort in other.sorts)
         needed.append(not any(other.facts.items() <= facts.items() for other in rivals))
     assert any(needed)
 
 
 @pytest.mark.parametrize(
-    ("level", "moment", "sort", "true_facts", "expected"),
+    ("moment", "sort", "true_facts", "expected"),
     [
-        (0, Moment.STEP, Sort.SIDE_EFFECT, "started same_input", True),
-        (0, Moment.STEP, Sort.SIDE_EFFECT, "same_input", False),
-        (0, Moment.STEP, Sort.SIDE_EFFECT, "started", False),
-        (2, Moment.STEP, Sort.HARMLESS_STEP, "started same_input edited", False),
-        (0, Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input", False),
-        (1, Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input", True),
-        (1, Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input cancelled", False),
-        (1, Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input follows_error", False),
-        (0, Moment.TIMEOUT, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input", True),
-        (0, Moment.CALL, Sort.CALL, "edited may_have_acted", False),
-        (1, Moment.CALL, Sort.CALL, "edited may_have_acted", True),
-        (1, Moment.CALL, Sort.SEND, "edited may_have_acted", False),
-        (2, Moment.DEPARTURE, Sort.WAIT, "started same_input edited", False),
-        (3, Moment.DEPARTURE, Sort.WAIT, "started same_input", True),
-        (3, Moment.DEPARTURE, Sort.WAIT, "started same_input failed_attempt", False),
-        (3, Moment.DEPARTURE, Sort.WAIT, "started edited", False),
+        (Moment.STEP, Sort.SIDE_EFFECT, "started same_input", True),
+        (Moment.STEP, Sort.SIDE_EFFECT, "same_input", False),
+        (Moment.STEP, Sort.SIDE_EFFECT, "started", False),
+        (Moment.STEP, Sort.HARMLESS_STEP, "started same_input edited", False),
+        (Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input", True),
+        (Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input cancelled", False),
+        (Moment.STEP, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input follows_error", False),
+        (Moment.TIMEOUT, Sort.SIDE_EFFECT, "failed_attempt started succeeded same_input", True),
+        (Moment.CALL, Sort.CALL, "edited may_have_acted", True),
+        (Moment.CALL, Sort.SEND, "edited may_have_acted", False),
+        (Moment.DEPARTURE, Sort.WAIT, "started same_input", True),
+        (Moment.DEPARTURE, Sort.WAIT, "started same_input failed_attempt", False),
+        (Moment.DEPARTURE, Sort.WAIT, "started edited", False),
     ],
 )
-def test_a_record_binds_or_not(level, moment, sort, true_facts, expected):
+def test_a_record_binds_or_not(moment, sort, true_facts, expected):
     facts = NOTHING | dict.fromkeys(true_facts.split(), True)
-    assert binds(moment, sort, facts, checks.enabled(strict=level)) is expected
+    assert binds(moment, sort, facts) is expected

@@ -1,0 +1,31 @@
+"""Makes this version leave the records of an earlier release, so that adoption is tested without a second process.
+
+``tests/integration/in_process/deploys/test_adoption.py`` checks the same against the real release.
+"""
+
+from contextlib import contextmanager
+
+import pytest
+
+from participant.agents.context import Context
+from participant.agents.replay.history import Standing
+from participant.legacy.adoption import LEVEL_0
+from participant.runtime.execution.replay import identities, records
+
+
+@contextmanager
+def without_scripts():
+    """Let edits reach the tolerant rules, as they do inside a step, on accepted code and when a turn is adopted."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Context, "has_script", property(lambda _: False))
+        yield
+
+
+@contextmanager
+def as_earlier_release(level=0):
+    """Record turns as release 0.8.0 did at a level below 3. The checks are still today's."""
+    with without_scripts(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(records, "standing_of", lambda *_: Standing.UNKNOWN)
+        if level == 0:
+            patch.setattr(identities, "EXACT", LEVEL_0)
+        yield
