@@ -5,7 +5,7 @@ import os
 import sys
 from pathlib import Path
 
-from cleancut import Participant, StepFailed, WorkflowContext, workflow
+from cleancut import Participant, Retry, StepFailed, WorkflowContext, workflow
 
 SEATS = []
 
@@ -14,7 +14,7 @@ SEATS = []
 async def trip(ctx: WorkflowContext) -> str:
     """A saga whose flight fails once."""
     try:
-        return await ctx.step(book_flight, idempotent=True)
+        return await ctx.step(book_flight, idempotent=True, retry=Retry(attempts=1))
     except IndexError:
         await ctx.step(cancel_car)
         raise

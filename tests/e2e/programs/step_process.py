@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coordinator.runtime.embedded.in_memory import InMemoryCoordinator
-from participant import Agent, Context, DidNotHappen, NotDone, value
+from participant import Agent, Context, DidNotHappen, NotDone, Retry, value
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.ledgers.local_ledger import LocalEffects
 from participant.runtime.persistence.ledgers.redis_ledger import RedisEffects
@@ -60,6 +60,8 @@ class Shop(Agent, kind="shop"):
 
     async def on_start(self, ctx: Context) -> None:
         how = {"token": {"idempotent": True}, "resolve": {"resolve": find}, "nothing": {}}[MODE]
+        if os.environ.get("BANK_REFUSES"):
+            how["retry"] = Retry(attempts=1)  # only then can the handler catch an unknown outcome
         try:
             self.receipt = await ctx.step(charge, 500, **how)
         except (NotDone, ConnectionError) as error:

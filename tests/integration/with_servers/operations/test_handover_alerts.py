@@ -65,9 +65,9 @@ async def test_the_alert_of_a_renamed_kind_gives_a_remedy_that_works(on_demand, 
 
             agents, hosts = ((), [Counter]) if on_demand else ((Counter(agent),), [])
             where = {"coordinators": [made.c1.http], "store": made.store_url, "secret_file": str(made.secret_file)}
-            async with AbruptParticipant(
-                *agents, hosts=hosts, id="a", cluster=coordinators.CLUSTER, local=str(tmp_path / "local"), **where
-            ) as team:
+            where |= {"cluster": coordinators.CLUSTER, "local": str(tmp_path / "local")}
+            # The declaration lets the rename pass, as a user's would who has mistaken it for a new kind.
+            async with AbruptParticipant(*agents, hosts=hosts, id="a", new_kinds=["new"], **where) as team:
                 counted = await team.call(agent, Note(1), timeout=30)
                 listed = (await made.get("/v1/status"))["alerts"]["listed"]
                 await team.leave()
