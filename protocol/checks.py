@@ -418,9 +418,9 @@ SHARED_CHANGE: Final = Check(
 )
 UNDECLARED_APPROVALS: Final = Check(
     "undeclared-approvals",
-    Action.WARNS,
-    finds="A nested `Runner.run` returns its approvals only because its caller mentions `interruptions`.",
-    remedy='Wrap the call in [`nested_approvals("return")`](openai-agents.md).',
+    Action.FAILS_TURN,
+    finds="A nested `Runner.run` needs an approval, and its caller reads `interruptions` without saying who decides.",
+    remedy='Wrap the call in [`nested_approvals("return")`](openai-agents.md), or in `nested_approvals("ask")`.',
 )
 
 # Alerts

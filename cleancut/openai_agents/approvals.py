@@ -33,21 +33,26 @@ def nested_approvals(mode: Literal["ask", "return"]) -> AbstractContextManager[N
 
 
 def caller_handles_approvals(declared: str | None) -> bool:
-    """Whether a run returns its approvals to its caller."""
+    """Whether a run returns its approvals to its caller.
+
+    Raises:
+        StrictError: Nothing is declared, and a question might replace the caller's own approval policy.
+    """
     if declared is not None:
         return declared == "return"
     if not _caller_mentions_interruptions():
         return False
     report(
         checks.UNDECLARED_APPROVALS,
-        "a nested Runner.run returns its approvals because the calling code mentions `interruptions`. This is "
-        'deprecated. Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):`',
+        "a nested Runner.run needs an approval, and its caller reads `interruptions` without declaring who decides. "
+        'Wrap the call in `with cleancut.openai_agents.nested_approvals("return"):` to decide in your code, or in '
+        '`nested_approvals("ask")` to ask a person',
     )
-    return True
+    return True  # the turn is waived, because an earlier release has begun it and has returned its approvals
 
 
 def _caller_mentions_interruptions() -> bool:
-    """The documented rule of release 0.3.0. Without it, an upgrade would bypass a program's own approval policy."""
+    """Releases up to 0.8.0 returned the approvals to such a caller. Asking instead would bypass its own policy."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
     for frame in dropwhile(lambda frame: _package_of(frame) == "cleancut", frames):
         if _package_of(frame) == "cleancut":

@@ -41,6 +41,7 @@ WAIVED: Final = frozenset(
         checks.REPEATED_COMMIT,
         checks.RUN_WITHOUT_STEPS,
         checks.SHARED_DEPS,
+        checks.UNDECLARED_APPROVALS,
         checks.UNDECLARED_ATTRIBUTE,
         checks.UNHANDLED_TIMER,
         checks.UNNAMED_CAPABILITY,
@@ -70,9 +71,16 @@ def is_adopted(context: Context) -> bool:
     return standing_of(earlier, journal.values(), inherited) is Standing.ADOPTED
 
 
+def _has_old_records(context: Context) -> bool:
+    """Whether an earlier release has begun a turn, with or without a script."""
+    run = top_of(context).run
+    return run is not None and run.records.exist and Standing.UNKNOWN in run.records.matcher.earlier.standings
+
+
 def waives(context: Context, check: checks.Check, mistake: str) -> bool:
     """Whether a turn continues after this mistake. If so, the log and ``cleancut check`` warn of it."""
-    if check not in WAIVED or not is_adopted(context):
+    was_allowed_at_every_level = check is checks.UNDECLARED_APPROVALS and _has_old_records(context)
+    if not (was_allowed_at_every_level or (check in WAIVED and is_adopted(context))):
         return False
     kind = context.self_id.partition("/")[0]
     general = mistake.replace(context.self_id, f"{kind}/...")  # one warning for all agents of a kind

@@ -75,6 +75,12 @@ class OpenTurn:
         await (self.cluster.resume() if self._durability == "turn" else self.cluster.restore())
         await self.cluster.idle()
 
+    async def accept_code(self):
+        """Accept the code that holds the turn, as an operator."""
+        (turn,) = await self.cluster.client.blocked_turns(cause="held")
+        await self.cluster.client.accept_code(turn)
+        await self.cluster.idle()
+
     async def settle(self, decision):
         await self.participant.settle(self.parked.token, decision)
         await self.cluster.idle()

@@ -475,7 +475,7 @@ async def test_a_wrapped_capability_needs_an_id(ask, own):
     assert not PAID
 
 
-async def test_a_nested_run_needs_steps_and_declared_approvals(ask, caplog):
+async def test_a_nested_run_needs_steps_and_declared_approvals(ask):
     async def stored_outside(state):
         await agents.Runner.run(sdk_agent(), "go", conversation_id="c")
 
@@ -484,9 +484,8 @@ async def test_a_nested_run_needs_steps_and_declared_approvals(ask, caplog):
 
     with pytest.raises(CallFailed, match="Remove it"):
         await ask(graph_kind(stored_outside))
-    warn_once.cache_clear()
-    await ask(graph_kind(handles_approvals))
-    assert "nested_approvals" in caplog.text
+    with pytest.raises(CallFailed, match="nested_approvals"):
+        await ask(graph_kind(handles_approvals))
     assert not PAID
 
 

@@ -14,6 +14,7 @@ from cleancut import (
     Agent,
     Attachment,
     CallCancelled,
+    CallFailed,
     Context,
     Happened,
     History,
@@ -28,7 +29,8 @@ from cleancut import (
 from cleancut.adapters import NOT_MADE, UNKNOWN
 from cleancut.testing import Cluster
 from participant import current
-from participant.state.warn_once import warn_once
+from participant.agents.replay.history import Standing
+from participant.runtime.execution.replay import records
 from protocol import LocalProtocolError
 from tests.frameworks.rig import auto_answering, follow_plan
 from tests.support.waiting import until
@@ -321,13 +323,12 @@ async def test_what_cannot_be_made_durable_is_refused_by_name(sdk, rig, tmp_path
         @handler
         async def on_say(self, ctx: Context, say: Say) -> str:
             given = {"session": session, "conversation_id": "c"}[say.text]
-            with pytest.raises(agents.UserError) as refused:
-                await run(plain, "hello", **{say.text: given})
-            return str(refused.value)
+            return (await run(plain, "hello", **{say.text: given})).final_output
 
     async with Cluster(Own("main")) as cluster:
         for name in ("session", "conversation_id"):
-            assert (await cluster.call("own/main", Say(name))).startswith(f"{name}= stores the conversation")
+            with pytest.raises(CallFailed, match=f"{name}= stores the conversation"):
+                await cluster.call("own/main", Say(name))
     session.close()
     assert rig.model.calls == []
 
@@ -402,12 +403,11 @@ async def test_a_listener_gets_the_words_of_recorded_answers_again(sdk, rig, hos
     assert len(rig.model.calls) == 2
 
 
-async def test_a_refusal_below_a_tool_is_in_the_log(sdk, hosting, caplog):
+async def test_a_refusal_below_a_tool_fails_the_turn(sdk, hosting):
     inner = sdk.agents.Agent(name="Inner").as_tool("inner", "", conversation_id="c")
     async with hosting(sdk.agents.Agent(name="Desk", tools=[inner])) as host:
-        warn_once.cache_clear()
-        await host.call(ANN, Say("DO inner(go)"))
-    assert "conversation_id= stores the conversation" in caplog.text
+        with pytest.raises(CallFailed, match="conversation_id= stores the conversation"):
+            await host.call(ANN, Say("DO inner(go)"))
 
 
 @pytest.mark.parametrize("status", [400, 401])
@@ -521,8 +521,8 @@ async def test_after_a_stop_each_special_call_has_an_output_of_its_own_type(sdk,
     assert cut == {"type": "apply_patch_call_output", "call_id": "c2", "output": UNKNOWN, "status": "failed"}
 
 
-@pytest.mark.thorough(but=["run", "own policy"])
-@pytest.mark.parametrize("how", ["run", "run_sync", "own policy", "session", "declared policy", "run and look"])
+@pytest.mark.thorough(but=["run", "declared policy"])
+@pytest.mark.parametrize("how", ["run", "run_sync", "session", "declared policy", "run and look"])
 async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, rig, tmp_path, how):
     from cleancut.openai_agents import nested_approvals
 
@@ -537,11 +537,6 @@ async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, r
             return sdk.Runner.run_sync(clerk, "DO refund(tea)").final_output
         finally:
             asyncio.get_event_loop().close()
-
-    async def own_policy():
-        result = await sdk.Runner.run(clerk, "DO refund(tea)")
-        (state := result.to_state()).approve(result.interruptions[0])
-        return (await sdk.Runner.run(clerk, state)).final_output
 
     async def declared_policy():
         with nested_approvals("return"):
@@ -560,7 +555,6 @@ async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, r
     tool = {
         "run": run,
         "run_sync": run_sync,
-        "own policy": own_policy,
         "session": with_session,
         "declared policy": declared_policy,
         "run and look": run_and_look,
@@ -580,6 +574,66 @@ async def test_nested_run_asks_for_approvals_unless_the_tool_handles_them(sdk, r
     assert [line.role for line in lines] == ["user", "call", "result", "assistant"]
     assert "did refund tea" in lines[2].text
     assert set(rig.model_calls().values()) == {1}
+
+
+def desk_with_own_policy(sdk, declaration):
+    """Its tool approves a refund by itself, inside `declaration()`. The desk's own refunds need a person."""
+    clerk = sdk.agents.Agent(name="Clerk", tools=[sdk.refund])
+
+    async def work():
+        with declaration():
+            result = await sdk.Runner.run(clerk, "DO refund(tea)")
+        (state := result.to_state()).approve(result.interruptions[0])
+        return (await sdk.Runner.run(clerk, state)).final_output
+
+    return sdk.agents.Agent(name="Desk", tools=[sdk.function_tool(work), sdk.refund])
+
+
+async def test_an_undeclared_approval_policy_fails_before_its_tool_runs_until_it_is_declared(sdk, rig, tmp_path):
+    from cleancut.openai_agents import nested_approvals
+
+    declarations = [nullcontext]
+    agent = desk_with_own_policy(sdk, lambda: declarations[-1]())  # noqa: PLW0108 - the latest one
+    async with Cluster(hosts=sdk.hosts(agent), local=str(tmp_path)) as cluster:
+        with pytest.raises(CallFailed, match=r'nested_approvals\("return"\).*undeclared-approvals'):
+            await cluster.call(ANN, Say("DO work()"), token="m")
+        assert not cluster.questions()
+        assert not rig.tool_calls()
+        declarations.append(lambda: nested_approvals("return"))
+        assert "did refund tea" in str(await cluster.call(ANN, Say("DO work()")))
+    assert rig.tool_calls() == {"refund tea": 1}
+
+
+@pytest.mark.parametrize("is_chat", [True, False], ids=["chat", "handler with a script"])
+async def test_a_turn_of_an_earlier_release_keeps_its_undeclared_policy(sdk, rig, tmp_path, monkeypatch, is_chat):
+    from cleancut.openai_agents import run
+
+    agent = desk_with_own_policy(sdk, nullcontext)
+
+    class Own(Agent, kind="desk"):
+        @handler
+        async def on_say(self, ctx: Context, say: Say) -> str:
+            await ctx.step(int)
+            await ctx.ask("Begin?")
+            return (await run(agent, "DO work()")).final_output
+
+    hosts = sdk.hosts(agent) if is_chat else [Own]
+    async with Cluster(hosts=hosts, local=str(tmp_path), durability="turn") as cluster:
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(records, "standing_of", lambda *_: Standing.UNKNOWN)
+            await cluster.client.ingest(ANN, Say("DO refund(cups) | work()"), token="m")
+            await until(cluster.questions)
+            await cluster.epoch()
+            await cluster.crash("p1")
+        for _ in range(2):
+            await cluster.resume()
+            await cluster.idle()
+            await cluster.epoch()
+            await cluster.crash("p1")
+        await cluster.resume()
+        await cluster.answer((await until(cluster.questions))[0].token, True)
+        assert (await cluster.task("m").wait(60)).state == "done"
+    assert rig.tool_calls()["refund tea"] == 1
 
 
 @pytest.mark.parametrize("text", ["DO slow()", "DO clerk(slow)", "DO delegate()"])

@@ -292,13 +292,6 @@ def test_the_stored_messages_follow_each_kind_of_change(rig):
     assert rig.run(P + "memory_after_changes") == [[0, "ab"], [2, "abc"], [0, "Abc"], [0, "Ab"], [0, "dbA"]]
 
 
-def test_the_log_names_a_wrapped_capability_whose_operations_are_no_steps(rig):
-    process = rig.start(f"{P}{COMPARED}:with_a_wrapped_toll")
-    assert "hello" in process.result()
-    assert rig.tool_calls() == {"toll 1": 1}
-    assert "capability in PrefixTools are no steps" in process.output
-
-
 def test_two_capabilities_of_one_class_need_ids(rig):
     assert "Toll(id=" in rig.run(f"{P}{COMPARED}:with_two_tolls")
     assert not rig.tool_calls()

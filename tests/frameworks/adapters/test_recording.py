@@ -31,12 +31,12 @@ def test_a_kill_in_each_request_of_any_client_pays_once_per_request_and_stores_n
     [
         ("stable", "tasks", ""),
         ("time", "tasks", ""),
-        ("ids", "swapped", ""),
+        ("ids", "swapped", "is sent again"),
         ("ids alone differ", "tasks", ""),
         ("ids alone differ", "swapped", ""),
         ("ids alone differ, and time", "tasks", ""),
         ("the same with the time", "in order", ""),
-        ("ids alone differ, and noise", "lanes", ""),
+        ("ids alone differ, and noise", "lanes", "draw it with ctx.uuid()"),
         ("ids alone differ, and noise", "tasks", "cannot tell which recorded answer is its own"),
         ("ids alone differ, and noise", "swapped", "cannot tell which recorded answer is its own"),
         ("dates alone differ, and noise", "swapped", "has another date"),
@@ -48,8 +48,6 @@ def test_a_request_gets_its_own_answer_or_the_log_says_why_it_is_repeated(rig, p
     assert [text.partition(" [")[0] for text in second] == [f"You said: {user_text}" for user_text in asked]
     assert (first == second) == (len(rig.model.calls) == 2) == ("sent again" not in process.output) == (not said)
     assert said in process.output
-    if way == "lanes":
-        assert "taken for random ones" in process.output
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Annotated, Any, NotRequired
 
 import pytest
 
-from cleancut import Attachment, CallCancelled, History, Line, Participant, Rejected, Say, Words
+from cleancut import Attachment, CallCancelled, CallFailed, History, Line, Participant, Rejected, Say, Words
 from cleancut.adapters import NOT_MADE, UNKNOWN, ToolRules
 from cleancut.testing import Cluster
 from tests.frameworks.graphs.graph_rig import Gate, answer, crashing
@@ -504,7 +504,7 @@ async def test_work_in_parallel_finds_its_own_records_in_any_order(lg, llm, rig,
     assert (rig.model_calls() + rig.tool_calls()).total() == 2
 
 
-async def test_async_node_that_waits_for_threads_finishes(lg, llm):
+async def test_async_node_that_waits_for_threads_fails_and_does_not_hang(lg, llm):
     from langchain_core.runnables import RunnableParallel
 
     def ask(state):
@@ -518,7 +518,8 @@ async def test_async_node_that_waits_for_threads_finishes(lg, llm):
         return {"messages": [*answers, *both.invoke({"messages": []})["messages"]]}
 
     async with Cluster([], hosts=[lg.kind("desk", lg.chain(node))]) as cluster:
-        assert len((await cluster.call("desk/ann", lg.Run({"messages": []})))["messages"]) == 6
+        with pytest.raises(CallFailed, match="Await ainvoke"):
+            await cluster.call("desk/ann", lg.Run({"messages": []}))
 
 
 async def test_requests_with_several_choices_or_the_nostream_tag_are_not_streamed(lg, llm, rig):

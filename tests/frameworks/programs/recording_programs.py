@@ -50,8 +50,12 @@ def asking(text, noise=""):
     return {"model": "m", "messages": [*system, {"role": "user", "content": text}]}
 
 
+def clock():
+    return f"It is {datetime.datetime.now(datetime.UTC)}."
+
+
 def noise():
-    return f"It is {datetime.datetime.now(datetime.UTC)}. Request {uuid.uuid4()}."
+    return f"{clock()} Request {uuid.uuid4()}."
 
 
 async def ask(text, noise=""):
@@ -88,15 +92,15 @@ async def all_clients(folder):
     async def turn(ctx):
         texts = []
         async with AsyncOpenAI() as openai, AsyncAnthropic() as anthropic, aiohttp.ClientSession() as session:
-            chunks = await openai.chat.completions.create(**asking("chat", noise()), stream=True)
+            chunks = await openai.chat.completions.create(**asking("chat", clock()), stream=True)
             texts.append("".join([chunk.choices[0].delta.content or "" async for chunk in chunks]))
             texts.append((await anthropic.messages.create(**asking("messages"), max_tokens=9)).content[0].text)
             url = f"{os.environ['OPENAI_BASE_URL']}/chat/completions?key={KEY}"
-            async with session.post(url, json={**asking("aiohttp", noise()), "stream": True}) as response:
+            async with session.post(url, json={**asking("aiohttp", clock()), "stream": True}) as response:
                 events = [json.loads(line[5:]) async for line in response.content if line.startswith(b"data: {")]
             texts.append("".join(event["choices"][0]["delta"].get("content", "") for event in events))
         texts += await asyncio.to_thread(list, blocking())
-        texts.append(await asyncio.to_thread(asyncio.run, ask("own loop", noise())))
+        texts.append(await asyncio.to_thread(asyncio.run, ask("own loop", clock())))
         return texts
 
     return await run(folder, turn)
@@ -119,8 +123,11 @@ async def shopping(folder, prompt):
 
     async with host_of(folder, turn) as host:
         call = asyncio.ensure_future(host.call("chat/ann", Say("go"), token="1", timeout=None))
-        await until(lambda: call.done() or host.parked)
-        return call.result() if call.done() else [str(parked_turn) for parked_turn in host.parked]
+
+        async def outcome():
+            return call.result() if call.done() else [turn.reason for turn in await host.client.blocked_turns()]
+
+        return await until(outcome)
 
 
 ORDERS = [uuid.UUID(int=1 << 127), uuid.UUID(int=1 << 126)]
@@ -193,7 +200,7 @@ async def rolled_back(folder):
         @handler
         async def on_say(self, ctx: Context, say: Say) -> None:
             while len(self.answers) < 3:
-                self.answers.append(await ask(say.text, noise()))
+                self.answers.append(await ask(say.text, clock()))
                 await ctx.commit()
 
     async with Cluster(Loop("main"), local=folder) as cluster:

@@ -204,17 +204,19 @@ async def test_arguments_outside_a_declared_intent_do_not_count(tmp_path):
     assert await replayed(tmp_path, lambda number: current().step(plain, number, intent=1), "A", "B") == ["receipt A"]
 
 
-async def test_by_default_a_new_uuid_in_a_closure_needs_no_operator(tmp_path):
+@pytest.mark.parametrize("ignore", [(), ("request",)])
+async def test_a_new_uuid_in_a_closure_parks_the_turn_unless_it_is_ignored(tmp_path, ignore):
     def traced(number):
         request = uuid.uuid4().hex
 
-        @once
+        @once(ignore=ignore)
         async def pay(number) -> str:
             return request and bank(number)
 
         return pay(number)
 
-    assert await replayed(tmp_path, traced, "AB", "AB") == ["receipt A", "receipt B"]
+    outcome = await replayed(tmp_path, traced, "AB", "AB")
+    assert outcome == ["receipt A", "receipt B"] if ignore else "Take a random id or a time from ctx" in outcome
     assert PAID == ["A", "B"]
 
 
@@ -313,7 +315,9 @@ class Text(str):
     ],
 )
 async def test_a_record_of_release_0_3_still_matches(tmp_path, monkeypatch, name, arguments, pay):
-    """That release recorded only these arguments, and no code version."""
+    """That release recorded only these arguments, no code version and no script."""
+    monkeypatch.setattr(Context, "has_script", False)
+    monkeypatch.setattr(records, "standing_of", lambda *_: Standing.UNKNOWN)
     traits = records.Traits
     monkeypatch.setattr(
         records,

@@ -115,8 +115,10 @@ async def test_a_tool_with_side_effects_outside_its_nested_run_is_in_doubt_after
         step = await in_doubt(host, caplog)
         assert "".join(tool.mails) == "x"
         assert "may have acted by itself (`self.before` in line" in caplog.text
-        await host.answer(token, True)
         await host.settle(step.token, decision)
+        if decision == DidNotHappen():
+            await until(host.questions)
+            await host.answer(token, True)
         assert await reply == end
     assert "".join(tool.mails) == mails
     assert tool.made.count("paid") == 1
@@ -233,12 +235,15 @@ async def test_legacy_answer_without_a_reason_is_accepted(tmp_path):
         await current().ask("Next?")
 
     async def now():
-        return (await approval("pay", "call-1", {"to": "bob", "cents": 5}, reason="it is much")).approved
+        decision = await approval("pay", "call-1", {"to": "bob", "cents": 5}, reason="it is much")
+        await current().ask("Next?")
+        return decision.approved
 
     async with desk(tmp_path, before) as (host, _):
         await host.answer((await until(host.questions))[0].token, True)
-        await until(host.questions)
-    async with desk(tmp_path, now) as (_, reply):
+        (question,) = await until(host.questions)
+    async with desk(tmp_path, now) as (host, reply):
+        await host.client.answer(question.token, True)
         assert await asyncio.wait_for(reply, 20) is True
 
 

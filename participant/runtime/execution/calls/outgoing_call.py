@@ -30,6 +30,7 @@ from participant.effects.entries import intent_digest
 from participant.runtime.execution.edits.edited_calls import CallEdits
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
+from protocol import checks
 from protocol.calls import CALL
 from protocol.errors import LocalProtocolError
 
@@ -230,9 +231,11 @@ class OutgoingCall:
     def _divergence(self, request_id: bytes) -> LocalProtocolError:
         now = self.request
         before = self._ids.unclaimed[request_id]
-        earlier = f"another {now.name}" if now.target == before.target else f"{now.name} to {before.target}"
-        return LocalProtocolError(
+        is_redirected = now.target != before.target
+        earlier = f"{now.name} to {before.target}" if is_redirected else f"another {now.name}"
+        mistake = (
             f"agent {self._run.context.self_id}: the call of {now.target} {CALL_DIVERGED} "
             f"{earlier} at this position. Put an edit under ctx.patched. Compute varying values in a step, or pass "
             'diverged="replay" to use the earlier reply, or diverged="anew" to call again'
         )
+        return LocalProtocolError(checks.REDIRECTED_CALL.describe(mistake) if is_redirected else mistake)

@@ -88,6 +88,9 @@ async def test_corrected_code_begins_an_agent_whose_step_had_failed(tmp_path, mo
         await cluster.advance(1)
         assert alerts(cluster)[0][0] == "failed-start"
         await deploy(cluster, Right, from_log=durability == "turn")
+        if held := await cluster.client.blocked_turns(cause="held"):  # the step has other arguments now
+            await cluster.client.accept_code(held)
+            await cluster.idle()
         assert cluster.participants["p1"].parked == ()
         assert cluster["library/main"].found == [2]
 

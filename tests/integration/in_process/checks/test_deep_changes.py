@@ -174,6 +174,8 @@ async def test_each_element_of_an_array_is_checked_in_each_step():
 
 async def test_a_step_may_not_change_a_captured_row():
     class Wrapper(Agent, kind="wrapper"):
+        failure = DeadLetter()
+
         def __init__(self, name):
             super().__init__(name)
             self.memory = Plain([[number] for number in range(ROWS)])
@@ -291,9 +293,10 @@ async def test_copies_of_a_cyclic_value_do_not_accumulate():
 
 PROGRAM = """
 import asyncio, os, sys
-from cleancut import Agent, CallFailed, Participant, Say, handler, value
+from cleancut import Agent, CallFailed, DeadLetter, Participant, Say, handler, value
 
 class Desk(Agent, kind="desk"):
+    failure = DeadLetter()
     rows = value(list[dict[str, int]], default=[{"paid": 0}] * 10_000)
 
     @handler

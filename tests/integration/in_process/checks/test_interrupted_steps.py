@@ -36,7 +36,7 @@ class Desk(Agent, kind="desk"):
         super().__init__("main")
         self.script = script
         self.bank = Bank()
-        self.runs = 0
+        self._runs = 0
         self.must_fail = asyncio.Event()
 
     def on_start(self, ctx):
@@ -44,12 +44,12 @@ class Desk(Agent, kind="desk"):
 
     async def check_stock(self):
         await self.must_fail.wait()
-        if self.runs == 1:
+        if self._runs == 1:
             raise ConnectionError
 
     @handler
     async def on_say(self, ctx, say: Say) -> None:
-        self.runs += 1
+        self._runs += 1
         await asyncio.gather(self.script(self, ctx), ctx.step(self.check_stock, repeatable=True))
 
 
@@ -65,7 +65,7 @@ async def interrupted(desk, interruption, folder):
             await cluster.restore()
         else:
             desk.must_fail.set()
-        await until(lambda: desk.runs == 2 or cluster.dead_letters)
+        await until(lambda: desk._runs == 2 or cluster.dead_letters)
         desk.must_fail.set()
         desk.bank.may_answer.set()
         await cluster.advance(20)
@@ -126,7 +126,7 @@ async def test_changes_by_a_blocking_handler_are_not_blamed_on_the_step(tmp_path
     class BlockingDesk(Desk, kind="desk"):
         @handler(blocking=True)
         def on_say(self, ctx, say: Say) -> None:
-            self.runs += 1
+            self._runs += 1
             row = self.rows[MIDDLE]
             try:
                 ctx.step(self.bank.pay)

@@ -66,7 +66,7 @@ def on_day(tmp_path, monkeypatch):
     return start
 
 
-@pytest.mark.parametrize(("agent", "cents"), [(ANN, 5), (ANN, 7), ("desk/main", 5)])
+@pytest.mark.parametrize(("agent", "cents"), [(ANN, 5), (ANN, 7)])
 async def test_a_reused_key_is_rejected_and_its_agent_continues(on_day, agent, cents):
     async with on_day(0, keep_tokens="3d") as host:
         assert await host.call(agent, Pay(5), token="rent") == "receipt 1, 5 in total"
@@ -88,16 +88,27 @@ async def test_a_reused_key_is_rejected_also_at_an_agent_from_a_lost_host(on_day
     assert charges == [5, 2]
 
 
-async def test_by_default_a_very_late_retry_pays_nothing_and_is_reported(on_day, monkeypatch, caplog):
+async def test_a_reused_key_that_reaches_its_step_through_a_call_is_a_dead_letter_there(on_day):
+    async with on_day(0, keep_tokens="3d") as host:
+        await host.call("desk/main", Pay(5), token="rent")
+    async with on_day(4, keep_tokens="3d") as host:
+        await host.ingest("desk/main", Pay(5), token="rent")
+        (letter,) = await until(lambda: host.dead_letters)
+        assert "token 'rent' was used for an earlier input" in letter.reason
+        assert await host.call(ANN, Pay(2), token="tea") == "receipt 2, 7 in total"
+    assert charges == [5, 2]
+
+
+async def test_by_default_a_very_late_retry_pays_nothing_and_is_rejected(on_day, monkeypatch):
     async with on_day(0) as host:
         await host.call(ANN, Pay(5), token="rent")
     # Stands for the 200,000 newer keys and the newer replies that the default retention also waits for.
     monkeypatch.setattr("participant.snapshots.keys.retention.by_age_and_count", expire_all)
     monkeypatch.setattr("participant.logs.inputs.InputIndex.receipt", lambda *_: None)
     async with on_day(8) as host:
-        assert (await host.call(ANN, Pay(5), token="rent")).startswith("receipt 1")
+        with pytest.raises(Rejected, match="send it with a new token"):
+            await host.call(ANN, Pay(5), token="rent")
     assert charges == [5]
-    assert "has reused an expired token, so its step charge gets the earlier result" in caplog.text
 
 
 async def test_a_reused_key_is_rejected_with_the_default_retention(on_day, monkeypatch):

@@ -108,7 +108,9 @@ async def test_a_step_that_ends_while_the_ledger_is_read_is_not_in_doubt(tmp_pat
 
 
 @pytest.mark.parametrize("durability", ["turn", "epoch"])
-async def test_an_open_question_is_listed_and_answered_before_its_turn_reaches_it(tmp_path, monkeypatch, durability):
+async def test_an_open_question_is_listed_before_its_turn_reaches_it_and_its_answer_waits_for_that(
+    tmp_path, monkeypatch, durability
+):
     monkeypatch.setattr("participant.clients.client._TURN_SECONDS", 0.05)
     async with AbruptParticipant(Clerk("ann"), folder=tmp_path, durability=durability) as team:
         await team.ingest("clerk/ann", Say("ask"), token="m1", call=True)
@@ -120,7 +122,9 @@ async def test_an_open_question_is_listed_and_answered_before_its_turn_reaches_i
     async with restarted as team, Client(folder=tmp_path) as client:
         for questions in (team.questions("clerk/ann"), await client.questions("clerk/ann")):
             assert [(question.token, question.input_token) for question in questions] == [(token, "m1")]
-        await client.answer(token, "yes")
-        assert team.questions() == await client.questions() == ()
+        answering = asyncio.create_task(client.answer(token, "yes"))
+        assert len(await client.questions()) == 1
         replay.set()
+        await answering
+        assert team.questions() == await client.questions() == ()
         assert await team.call("clerk/ann", Say("ask"), token="m1") == "yes"

@@ -65,7 +65,8 @@ async def test_participant_that_crashed_continues_and_the_others_keep_session_an
         await world.quiet()
         world.check_invariants(total=2000 + 60)
         assert [type(event) for event in world.events["a"]].count(Resumed) == 1
-        (told,) = world.purse("a").told
+        # The hook may start again once the effect ledger has loaded.
+        (told,) = set(world.purse("a").told)
         assert told.session == world.participants["a"].session
         assert told.epoch == 0
         assert told.incarnation == 1

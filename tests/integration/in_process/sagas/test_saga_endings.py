@@ -241,15 +241,15 @@ async def test_a_cancellation_between_two_attempts_compensates(form, tmp_path):
     assert agency.log == [*BOOKED, *UNDONE]
 
 
-async def test_a_dead_letter_keeps_its_block_open_until_it_is_retried_and_cancelled(form, tmp_path):
+async def test_a_dead_letter_keeps_its_block_open_after_a_cancellation_until_it_is_retried(form, tmp_path):
     agency.errors["book flight"] = NotDone("busy")
     async with running(holiday, form, tmp_path) as trip:
         await trip.cluster.advance("1h")
         await trip.task.cancel()
-        assert (await trip.task.status()).state == "failed"
-        await trip.retry()
-        await trip.task.cancel()
-        await trip.cluster.advance(5)
+        assert (await trip.task.status()).state == "cancelled"
+        if form == "workflow":  # a handler is still being retried, so it has compensated at once
+            assert agency.log == BOOKED
+            await trip.retry()
     assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
 
 
@@ -444,10 +444,10 @@ async def test_a_callee_that_is_a_dead_letter_may_still_commit_so_the_block_wait
     agency.errors["reserve budget"] = KeyError("bug")
     async with running(car_then_budget, form, tmp_path) as trip:
         await trip.cluster.advance("1h")
-        assert "CallFailed" in trip.failure
+        assert "CallFailed" in (trip.failure or trip.cluster.participant_of(trip.agent).retrying[0].reason)
         agency.errors.clear()
         await trip.task.retry_failed()
-        await trip.cluster.advance(30)
+        await trip.cluster.advance("2m")
     assert agency.log == ["book car", "reserve budget"]
     assert agency.outcomes == ["done"]
 

@@ -287,11 +287,11 @@ async def test_failed_build_runs_again_without_an_operator():
 
 async def test_edit_while_the_tests_run_gets_a_new_result():
     async with start() as team:
-        await team.send(ANN, Say("slow good"))
+        await team.send(ANN, Say("slow good"), token="good")
         await until(lambda: CALLS)
         await team.participant_of(ANN).cancel(ANN)
         shell("touch continue", Path())
-        await team.undo(ANN, when_busy="wait")
+        await team.undo(ANN, "good", when_busy="wait")
         assert await team.call(ANN, Say("slow broken"), timeout=20) == 2
 
 

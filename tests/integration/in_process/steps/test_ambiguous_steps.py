@@ -207,6 +207,9 @@ async def test_a_step_renamed_after_a_failed_attempt_is_unmatched(old, new, depl
         (parked,) = cluster.participant_of("till/a").parked
         await cluster.settle(parked.token, TakeRecorded())
         await cluster.idle()
+        if not deployed:  # the same code has taken another branch, which only an operator's retry accepts
+            assert await cluster.retry_dead_letters() == 1
+            await cluster.idle()
         assert World.done == ["ann"]
         assert dict(cluster["till/a"].receipts) == {"ann": "ann"}
 

@@ -142,6 +142,16 @@ async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tm
         assert sink.values == [0, 1, 2, 3]
 
 
+async def test_a_step_cannot_be_awaited_across_a_commit(tmp_path):
+    async def body(_agent, ctx):
+        early = ctx.step(pay, "early")
+        await ctx.commit()
+        await early
+
+    assert "ctx.step(pay, ...) was never awaited" in await failure_of(body, tmp_path)
+    assert World.done == []
+
+
 async def test_each_turn_has_all_attempts_and_no_message_comes_between(tmp_path):
     async def body(agent, ctx):
         while ctx.committed < 6:
@@ -207,11 +217,11 @@ async def test_a_dead_letter_is_retried_from_its_last_commit(tmp_path, how):
 async def test_a_commit_that_is_repeated_by_mistake_does_not_repeat_a_step(tmp_path, fails):
     """The handler does not check `ctx.committed`, so its second run commits again and would pay again.
 
-    The turn must park with the remedy. Only an operator's decision lets it pay a second time.
+    The turn must park with the remedy. If an operator lets it go on, the commit is still refused.
     """
 
     async def body(agent, ctx):
-        agent.at = 1
+        agent.at += 1
         await ctx.commit()
         await ctx.step(pay, "once")
         if fails and not World.gate.is_set():
@@ -230,8 +240,9 @@ async def test_a_commit_that_is_repeated_by_mistake_does_not_repeat_a_step(tmp_p
         World.gate.set()
         await cluster.settle(parked.token, DidNotHappen())
         await answer_all(cluster)
-        assert World.done == ["once", "once"]
-        assert cluster[W].results == ["None"]
+        (letter,) = cluster.dead_letters
+        assert "[check: repeated-commit]" in letter.reason
+        assert (World.done, cluster[W].at) == (["once"], 1)
 
 
 async def test_a_commit_waits_for_the_steps_questions_and_calls_of_other_tasks(tmp_path):
@@ -378,10 +389,7 @@ async def test_an_invalid_commit_is_refused_by_name(tmp_path):
         with pytest.raises(Unsavable):
             await ctx.commit()
         agent.notes.pop()
-        early = ctx.step(pay, "early")
         await ctx.commit()
-        with pytest.raises(LocalProtocolError, match=r"before ctx.commit\(\) and awaited after"):
-            await early
         return ctx.committed
 
     assert (await run(body, tmp_path))["results"] == ["1"]

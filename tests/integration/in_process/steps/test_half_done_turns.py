@@ -400,7 +400,7 @@ async def test_a_step_in_doubt_shows_although_its_turn_has_committed(cluster_of)
     class Careless(Account, kind="account"):
         async def pay(self, ctx, order):
             with suppress(TimeoutError):
-                await ctx.step(pay, order.payee, order.cents)
+                await ctx.step(pay, order.payee, order.cents, retry=Retry(attempts=1))
 
     WORLD.errors["bank"] = TimeoutError()
     async with cluster_of(Careless) as cluster:

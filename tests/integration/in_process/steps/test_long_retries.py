@@ -31,7 +31,9 @@ class Books(Agent, kind="books"):
 
     @handler
     async def on_pay(self, ctx: Context, pay: Pay) -> None:
-        self.service.attempts.append((pay.cents, ctx.attempt))
+        # After a restart, an attempt may start again once the effect ledger has loaded.
+        if self.service.attempts[-1:] != [(pay.cents, ctx.attempt)]:
+            self.service.attempts.append((pay.cents, ctx.attempt))
         if not self.service.up:
             raise ConnectionError("the database restarts")
         self.paid.append(pay.cents)

@@ -21,6 +21,7 @@ async def renamed(ctx, agent):
 @pytest.mark.parametrize(("new", "unmatched"), [(other_payee, False), (renamed, True)])
 async def test_the_cause_is_told_apart_and_the_choice_that_skips_a_call_comes_last(tmp_path, new, unmatched):
     async with redeployed(tmp_path, old, new) as turn:
+        await turn.accept_code()
         advice = turn.parked.reason
         assert advice.index("ctx.patched") < advice.index("--did-not-happen") < advice.index("--take-recorded")
         assert ('name="pay"' in advice) == unmatched
@@ -33,6 +34,7 @@ async def test_an_answer_is_refused_as_parked_and_accepted_once_the_code_is_back
     async with redeployed(tmp_path, old) as turn:
         (question,) = turn.cluster.questions()
         await turn.deploy(other_payee)
+        await turn.accept_code()
         with pytest.raises(Refused, match="The turn is parked") as refusal:
             await turn.participant.answer(question.token, True)
         assert refusal.value.code == "parked"

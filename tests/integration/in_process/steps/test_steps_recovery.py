@@ -217,6 +217,9 @@ async def test_after_a_rollback_another_amount_or_payee_diverges_and_work_stops_
                 await cluster.crash("p1")
             await cluster.restore(epoch)
             await cluster.advance(61)
+            if not crash:
+                await cluster.client.accept_code(await cluster.client.blocked_turns(cause="held"))
+                await cluster.idle()
             participant = cluster.participant_of("payer/main")
             (parked,) = participant.parked
             assert parked.cause == "diverged"

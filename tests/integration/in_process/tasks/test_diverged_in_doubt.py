@@ -50,6 +50,8 @@ async def desk(request, folder):
     world.hangs = False
     world.price = 550
     async with Participant(hosts=[Permit], folder=folder) as after:
+        if request.param == "crash":  # a failed attempt binds only edited code, but an interrupted one always does
+            await after.client.accept_code(await until(lambda: after.client.blocked_turns(cause="held")))
         await until(lambda: after.parked)
         yield after
 

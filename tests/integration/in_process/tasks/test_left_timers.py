@@ -41,7 +41,7 @@ async def test_the_preview_and_the_result_name_the_surviving_timers_of_that_tena
         assert (names(preview.timers), preview.timer_count) == ([("subscription/ann", "reminder")], 1)
 
         result = await team.cancel_tasks(labels={"Tenant": "north"})
-        assert names(result.left_timers) == names(result.timers) == left
+        assert (names(result.left_timers), result.timers) == (left, [])
 
         by_token = await team.cancel_tasks(tokens=[timer.task for timer in result.left_timers if timer.task])
         assert (len(by_token.tasks), by_token.left_timer_count) == (1, None)

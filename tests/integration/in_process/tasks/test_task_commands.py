@@ -13,6 +13,7 @@ from cleancut import (
     Limit,
     LimitExceeded,
     Participant,
+    Retry,
     Say,
     WorkflowContext,
     handler,
@@ -191,7 +192,7 @@ async def test_a_bulk_retry_names_what_it_skips_and_takes_a_confirmation(folder,
     @workflow(failure=DeadLetter())
     async def journey(ctx: WorkflowContext) -> None:
         try:
-            await ctx.step(book, ctx.name, idempotent=True, intent=ctx.name)
+            await ctx.step(book, ctx.name, idempotent=True, intent=ctx.name, retry=Retry(attempts=1))
         except ConnectionError:
             if ctx.name != "quiet":
                 await ctx.step(notify, ctx.name, intent=ctx.name)

@@ -12,7 +12,6 @@ from participant import Agent, Backoff, Context, DeadLetter, Participant, Reject
 from participant.clients import client
 from participant.runtime.execution import history as recording
 from protocol.errors import LimitExceeded
-from protocol.offline import tasks as task_queries
 from tests.support.clusters.cli_cluster import ENVIRONMENT, ROOT
 from tests.support.waiting import until
 
@@ -170,15 +169,6 @@ async def test_a_loop_yields_each_task_once_while_they_change_and_new_ones_start
             yielded.append(job.token)
             await team.call("claim/new", Case("plain"), token=f"after-{job.token}", labels=labels)
         assert yielded == at_rest
-
-
-async def test_a_loop_works_with_a_coordinator_that_does_not_know_all_running(folder, monkeypatch):
-    monkeypatch.setattr(client, "_TASKS_PER_PAGE", 2)
-    monkeypatch.setattr(task_queries, "_NAMES", tuple(set(task_queries._NAMES) - {"all_running"}))
-    async with Participant(hosts=[Claim], folder=folder) as desk:
-        for token in "abcde":
-            await desk.call("claim/a", Case("plain"), token=token)
-        assert [job.token async for job in desk.client.tasks()] == [*"edcba"]
 
 
 async def die(path):

@@ -71,7 +71,7 @@ async def test_a_name_runs_once_whoever_starts_it_again(durability):
     assert REFUNDS == [500]
 
 
-async def test_a_rejected_turn_starts_nothing_and_says_so_if_it_has_acted(caplog):
+async def test_a_rejected_turn_starts_nothing_and_stops_its_agent_if_it_has_acted():
     class Rejecting(Agent, kind="tenant"):
         deposit = value(int, default=500)
 
@@ -81,13 +81,11 @@ async def test_a_rejected_turn_starts_nothing_and_says_so_if_it_has_acted(caplog
             await ctx.start(refund, self.name, self.name, 500)
             raise Rejected("no unit is free")
 
-    # Level 2 fails this turn instead, with the check `dropped-compensation`.
     async with Cluster(hosts=[Rejecting, refund]) as cluster:
-        with pytest.raises(Rejected):
-            await cluster.client.call("tenant/ann", Say("rent"))
+        await cluster.send("tenant/ann", Say("rent"))
         await cluster.advance("2d")
+        assert "drops its message refund" in cluster.stopped["tenant/ann"]
     assert REFUNDS == [-500]
-    assert "not sent, such as refund to refund/ann" in caplog.text
 
 
 @pytest.mark.parametrize(

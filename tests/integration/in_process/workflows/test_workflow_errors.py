@@ -62,7 +62,7 @@ async def test_a_saga_continues_only_after_a_confirmation(failure, compensation)
         with pytest.raises(Refused, match="--confirm") as refusal:
             await it.order.retry_failed()
         assert compensation in str(refusal.value)
-        assert "--confirm" in (await it.team.retry_tasks(tokens=["purchase/7"])).unanswered[0]
+        assert "--confirm" in (await it.team.retry_tasks(tokens=["purchase/7"])).skipped["purchase/7"]
         await it.cluster.retry_dead_letters(agent="purchase/7")
         await it.advance("20m")
         assert World.done == ["car", "undo"]

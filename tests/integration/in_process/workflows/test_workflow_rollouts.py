@@ -40,8 +40,8 @@ class Bank(Agent, kind="bank"):
         return SAMPLE
 
     @handler
-    def on_data(self, ctx: Context, data: Data) -> None:
-        book("filed")
+    async def on_data(self, ctx: Context, data: Data) -> None:
+        await ctx.step(file, data)
 
 async def file(data):
     book("filed")
@@ -376,6 +376,7 @@ async def test_a_call_with_a_new_field_continues_by_itself_when_its_code_returns
 async def test_dropping_such_a_call_fails_it(shop_with):
     async with rolled_back_call(shop_with) as (shop, _):
         await shop.cluster.drop_dead_letters()
+        await shop.accept_code()  # without the field, the call has other values than its record
         await shop.cluster.advance("1m")
         assert shop.paid == ["refund"]
 

@@ -138,6 +138,9 @@ class Office:
     async def deploy_and_accept(self, body):
         """Deploy an edit that holds the workflow, and accept it as an operator."""
         await self.deploy(body)
+        await self.accept_code()
+
+    async def accept_code(self):
         (turn,) = await self.team.blocked_turns(cause="held")
         await self.team.accept_code(turn)
         await self.cluster.idle()
@@ -649,6 +652,8 @@ async def test_a_send_does_not_leave_in_place_of_a_payment(office_with, old, dur
         assert "wants to send" in stopped.reason
         await office.deploy(old)
         await office.cluster.retry_dead_letters()
+        await office.cluster.idle()
+        await office.accept_code()  # the script has the send of the accepted code
         await office.send(Approval("ann"))
         await run.result()
         assert [*PAID, *office.notices] in ([5], ["pay"])
