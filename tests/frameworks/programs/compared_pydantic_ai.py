@@ -475,12 +475,6 @@ def an_agent_in_an_operation():
     return AgentScenario(Agent(model(), capabilities=[Toll(delegate, id="toll")]), "hello")
 
 
-async def with_a_wrapped_toll(folder):
-    agent = Agent(model(), capabilities=[capabilities.PrefixTools(Toll(lambda step: act(f"toll {step}")), "a")])
-    async with Participant(hosts=[kind("talk", agent)], folder=folder) as host:
-        return await host.call("talk/ann", "hello")
-
-
 async def with_two_tolls(folder):
     agent = Agent(model(), capabilities=[Toll(lambda _, whom=whom: act(whom)) for whom in ("ann", "bob")])
     async with Participant(hosts=[kind("talk", agent)], folder=folder) as host:

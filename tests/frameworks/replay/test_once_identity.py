@@ -12,6 +12,7 @@ from pydantic import BaseModel, Field, PrivateAttr, SecretBytes, SecretStr, fiel
 
 from cleancut import Agent, Context, Say, current, handler, once
 from cleancut.testing import Cluster
+from participant.agents.replay.history import Standing
 from participant.runtime.execution.replay import records
 
 PAID = []

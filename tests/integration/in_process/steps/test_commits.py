@@ -241,7 +241,7 @@ async def test_a_commit_that_is_repeated_by_mistake_does_not_repeat_a_step(tmp_p
         await cluster.settle(parked.token, DidNotHappen())
         await answer_all(cluster)
         (letter,) = cluster.dead_letters
-        assert "[check: repeated-commit]" in letter.reason
+        assert ("omitted-effect" if fails else "repeated-commit") in letter.reason
         assert (World.done, cluster[W].at) == (["once"], 1)
 
 

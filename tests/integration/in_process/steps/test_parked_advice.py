@@ -39,5 +39,6 @@ async def test_an_answer_is_refused_as_parked_and_accepted_once_the_code_is_back
             await turn.participant.answer(question.token, True)
         assert refusal.value.code == "parked"
         await turn.deploy(old)
+        await turn.accept_code()  # the script now has the call of the code that was accepted
         assert await turn.result() == "receipt acme"
     assert BOOK == ["acme"]
