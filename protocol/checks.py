@@ -62,6 +62,19 @@ EXACT_REPLAY: Final = Check(
     finds="A replay does not ask for [exactly what was recorded](deploys.md#exact-replay).",
     remedy="The turn is held. Put the edit under `ctx.patched`, or deploy the earlier code again.",
 )
+KNOWN_OUTCOME: Final = Check(
+    "known-outcome",
+    Action.SAVES,
+    finds="A step raises, and [may have happened](steps.md#unknown-outcomes). The handler cannot catch that error.",
+    remedy="The next attempt repeats the step, resolves it or parks. To catch the error, declare a read as "
+    "`repeatable`, raise `StepFailed` for a refusal, or accept the unknown outcome with `retry=`.",
+)
+IDEMPOTENT_EFFECT: Final = Check(
+    "idempotent-effect",
+    Action.SAVES,
+    finds="A turn fails after an `idempotent` step that has neither a `token` parameter nor a `key=`.",
+    remedy="The turn is [half done](failures.md#half-done-turns). Declare a step that only reads as `repeatable`.",
+)
 ACTED_FIRST: Final = Check(
     "acted-first",
     Action.SAVES,
