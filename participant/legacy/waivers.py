@@ -74,7 +74,7 @@ def is_adopted(context: Context) -> bool:
 def _has_old_records(context: Context) -> bool:
     """Whether an earlier release has begun a turn, with or without a script."""
     run = top_of(context).run
-    return run is not None and run.records.exist and Standing.UNKNOWN in run.records.matcher.earlier.standings
+    return run is not None and run.records.exist and Standing.UNKNOWN in run.records.earlier.standings
 
 
 def waives(context: Context, check: checks.Check, mistake: str) -> bool:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.replay.earlier import EarlierRuns
     from participant.agents.replay.history import RecordedCall, ReplayHistory
     from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call, HiddenError, StepCall, TurnSteps
@@ -129,6 +130,11 @@ class Records(Protocol):
     @property
     def exist(self) -> bool:
         """Whether an earlier run may have left records."""
+        ...
+
+    @property
+    def earlier(self) -> EarlierRuns:
+        """Their records, which must already be loaded."""
         ...
 
     @property

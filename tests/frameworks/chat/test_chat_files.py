@@ -60,14 +60,14 @@ async def say(http, text, name="m1"):
 @pytest.mark.parametrize("protocol", ["ag_ui", "ai_sdk"])
 async def test_edit_reports_reverted_files_and_they_come_back_after_a_restart(protocol):
     write(PROJECT, {"a": b"old", "d": b"old"})
-    async with page(protocol) as http:
+    async with page(protocol, revert_files=True) as http:
         assert await say(http, "echo 1 | tee a b c; rm d") is None
         write(PROJECT, {"c": b"mine"})
         report = await say(http, "echo 2 > a")
         assert {row["path"]: row["change"] for row in report["files"]} == {"a": "changed", "b": "removed", "d": "added"}
         assert report["conflicts"] == [{"workspace": "files", "path": "c", "reason": "changed"}]
         await say(http, "touch e")
-    async with page(protocol) as http:
+    async with page(protocol, revert_files=True) as http:
         for changed in (["a", "b", "d"], []):
             response = await http.post("/c/restore-files", json={"id": report["id"]})
             assert [row["path"] for row in response.json()["files"]] == changed
@@ -93,7 +93,7 @@ async def test_edit_can_leave_files_alone(settings, stays):
 
 
 async def test_files_come_back_only_to_their_own_idle_chat_and_overwrite_nothing():
-    async with page() as http:
+    async with page(revert_files=True) as http:
         await say(http, "echo 1 > a")
         edit = {"id": (await say(http, "echo 2 > a"))["id"]}
         assert (await http.post("/c/restore-files", json=edit)).json()["conflicts"][0]["path"] == "a"

@@ -6,6 +6,7 @@ import pytest
 
 from cleancut import Agent, Context, Say, handler
 from cleancut.testing import Cluster
+from participant.agents.replay.history import Standing
 from participant.agents.steps.arguments import encoded_intent
 from participant.legacy.digests import without_empty_parts
 from participant.runtime.execution.replay import records
@@ -22,6 +23,8 @@ class OldSay:
 @pytest.mark.parametrize("setting", [None, "key", "intent"])
 async def test_a_turn_continues_after_the_upgrade(tmp_path, monkeypatch, recorded_with, setting):
     monkeypatch.setattr(records, "encode_identity", lambda _: b"")  # those releases recorded none
+    monkeypatch.setattr(Context, "has_script", False)
+    monkeypatch.setattr(records, "standing_of", lambda *_: Standing.UNKNOWN)
     tickets = []
     says = [recorded_with("lamp"), recorded_with("door")]
 
