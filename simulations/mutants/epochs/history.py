@@ -83,7 +83,14 @@ def _recorded_as_run(patcher: Patcher) -> None:
     patcher.method(Course, "seen_in", lambda _: lambda self, incarnation: self)
 
 
-@mutant("doubt-shown-as-failure", caught_by="I55", workload="same-way", **_WITH_HISTORY)
+@mutant(
+    "doubt-shown-as-failure",
+    caught_by="I55",
+    workload="same-way",
+    blind=False,
+    recovery=True,
+    world={"history": True, "scripts": "none"},
+)
 def _doubt_as_failure(patcher: Patcher) -> None:
     """The history calls a step failed that may have happened."""
     patcher.method(attempts, "IN_DOUBT", lambda _: RAN)

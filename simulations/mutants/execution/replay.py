@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from simulations.world.patcher import Patcher
 
 
-@mutant("caught-error-forgotten", caught_by="P11", **setups.SAME_WAY)
+@mutant("caught-error-forgotten", caught_by="P11", world=setups.NO_SCRIPTS, **setups.SAME_WAY)
 def errors_forgotten(patcher: Patcher) -> None:
     """Replay reruns a step whose error was caught instead of raising that error again."""
     patcher.method(RunRecords, "error_of", lambda _: lambda self, begun: None)
@@ -68,7 +68,7 @@ def guessed_place_kept(patcher: Patcher) -> None:
     patcher.method(Matcher, "release_guess", lambda _: lambda self, call, **_facts: None)
 
 
-@mutant("any-pause-ends", caught_by="P11", blind=False, workload="sooner")
+@mutant("any-pause-ends", caught_by="P11", blind=False, workload="sooner", world=setups.NO_SCRIPTS)
 def any_pause_ends(patcher: Patcher) -> None:
     """A sleep that lost its race ends during replay while another task catches up."""
     patcher.method(

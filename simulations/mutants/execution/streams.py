@@ -97,7 +97,7 @@ def _plan_by_first_record(patcher: Patcher) -> None:
     patcher.method(LogReader, "_propose", lambda _: propose)
 
 
-@mutant("shifted-ids-trusted", caught_by="I29", blind=False, workload="streams")
+@mutant("shifted-ids-trusted", caught_by="I29", blind=False, workload="streams", world={"scripts": "none"})
 def _trusts_shifted_ids(patcher: Patcher) -> None:
     """The remains of a batch emit under the ids of deleted records."""
     from participant.agents.failures import doubtful_outputs

@@ -179,8 +179,12 @@ class Buyer(Agent, kind="buyer"):
         if self.status == "committed":
             # The mistake of this edit is to start from the top after the commit.
             forgets_commit = order.plan.edit == "unguarded-commit" and order.release == 1
+            rest = actions[actions.index(Commit()) + 1 :]
             if not forgets_commit:
-                actions = actions[actions.index(Commit()) + 1 :]
+                actions = rest
+            elif self._has_paid_in_step(rest):
+                # This read declares a loop. Only the record of the later payment still shows the repetition.
+                _ = ctx.committed
         receipts: dict[Pay, str] = {}
         try:
             for action in actions:
@@ -192,6 +196,10 @@ class Buyer(Agent, kind="buyer"):
         for payment, receipt in receipts.items():
             self._bank.check_receipt(payment, receipt)
         self.status = "done"
+
+    def _has_paid_in_step(self, actions: tuple[Action, ...]) -> bool:
+        steps = (action for action in actions if isinstance(action, Pay) and action.spelling != "call")
+        return any(step.payee in self._bank.book for step in steps)
 
     async def _perform(self, ctx: Context, action: Action, receipts: dict[Pay, str], *, in_task: bool = False) -> None:
         requests = self._order.requests

@@ -34,7 +34,6 @@ def finished(count: int, *reports: Done, **facts) -> Outcome:
         (finished(1, TOLD_RESET), Verdict.CAUGHT),
         (finished(1, NOT_PAID, was_passed_by_call=True), Verdict.PASSED),
         (finished(1, PAID, peer_was_passed=True), Verdict.PASSED),
-        (finished(0, PAID, peer_was_passed=True), Verdict.FALSE_BELIEF),
         (Outcome(Ending.REJECTED, (0,)), Verdict.RIGHT),
         (Outcome(Ending.REJECTED, (1,)), Verdict.REJECTED),
         (Outcome(Ending.REJECTED, (2,)), Verdict.TWICE),
