@@ -109,6 +109,8 @@ def test_turns_that_end_without_their_questions_leave_none_open(tmp_path):
         tokens = listed()
 
     with killed_afterwards(tmp_path, APPROVALS.replace('await ctx.ask("Approve?")', "pass"), "ready"):
+        block_until(lambda: len(json.loads(command(tmp_path, "turns list --json"))["turns"]) == 2)
+        command(tmp_path, "turns accept --all --yes")
         block_until(lambda: not listed())
         for token in tokens:
             assert "was withdrawn: its turn has ended" in command(tmp_path, f"questions answer {token} false")

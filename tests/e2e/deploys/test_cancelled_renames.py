@@ -47,7 +47,7 @@ class Desk(Agent, kind="desk"):
             seat = "flight" if in_time else "train"
             await ctx.step(act, f"book {seat}", name="book")
             await quote
-            await ctx.step(confirm, idempotent=True)
+            await ctx.step(confirm, repeatable=True)
         except ConnectionError:
             FAILED.set()
             raise
@@ -63,6 +63,9 @@ async def main() -> None:
         if MODE == "crash":
             await asyncio.Event().wait()
         if FEE != "fee":
+            while not (held := await participant.client.blocked_turns(cause="held")):
+                await asyncio.sleep(0.01)
+            await participant.client.accept_code(held)
             while not participant.parked:
                 await asyncio.sleep(0.01)
             await participant.settle(participant.parked[0].token, TakeRecorded())

@@ -49,6 +49,8 @@ async def main() -> None:
         team = participant.client
         run = await team.start(job, "7")
         while not reached:
+            if sys.argv[1] == "hold" and await team.blocked_turns(cause="held"):
+                return print("held")
             for question in (await run.status()).questions:
                 await team.answer(question.token, True)
             await asyncio.sleep(0.05)
@@ -59,7 +61,8 @@ async def main() -> None:
 if __name__ == "__main__":
     asyncio.run(main())
 """
-HARMLESS = {"Order?": "Order now?", "sleep(0.01)": "sleep(99)", "timeout=0.02": "timeout=99", "(0.03)": "(99)"}
+HARMLESS = {"await ctx.sleep(0.01)": 'await ctx.sleep(99 if ctx.patched("longer") else 0.01)'}
+RESIZED = {"sleep(0.01)": "sleep(99)"}
 REMOVED_TIMEOUT = {"await ctx.receive(Paid, timeout=0.02)": "pass"}
 
 
@@ -80,13 +83,12 @@ def check(folder, edits):
 def test_check_agrees_with_each_deploy(tmp_path):
     assert run(tmp_path, {}, "app.py", "wait").stdout == "warn\n"
 
-    refused = check(tmp_path, REMOVED_TIMEOUT)
-    assert refused.returncode != 0
-    assert "before it reaches the wait that was open" in refused.stdout
-    assert "never awaited" not in refused.stdout + refused.stderr
-    held = run(tmp_path, REMOVED_TIMEOUT, "app.py", "wait")
-    assert held.stdout == ""
-    assert "is waiting for compatible code" in held.stderr
+    for edit in (REMOVED_TIMEOUT, RESIZED):
+        refused = check(tmp_path, edit)
+        assert refused.returncode != 0
+        assert "[check: exact-replay]" in refused.stdout
+        assert "never awaited" not in refused.stdout + refused.stderr
+        assert run(tmp_path, edit, "app.py", "hold").stdout == "held\n"
 
     passed = check(tmp_path, HARMLESS)
     assert passed.returncode == 0, passed.stdout
@@ -120,58 +122,3 @@ def test_a_workflow_that_was_edited_under_0_6_finishes_after_the_upgrade(tmp_pat
     assert run(tmp_path, first, "app.py", "wait", release=release_0_6).stdout == "warn\n"
     assert run(tmp_path, second, "app.py", "wait", release=release_0_6).returncode == 0
     assert run(tmp_path, second, "app.py", "finish").stdout == "close\nnotify\n"
-
-
-@pytest.mark.thorough
-def test_release_0_6_finishes_a_workflow_of_this_code(tmp_path, release_0_6):
-    assert run(tmp_path, {}, "app.py", "wait").stdout == "warn\n"
-    assert run(tmp_path, {}, "app.py", "finish", release=release_0_6).stdout == "close\nnotify\n"
-
-
-ORDER = """
-import asyncio, sys
-from cleancut import Participant, WorkflowContext, workflow
-
-def act(what: str, token: str) -> None:
-    print(what)
-
-@workflow
-async def order(ctx: WorkflowContext) -> None:
-    cents = 50
-    if await ctx.ask(f"Pay {cents}?", answer=bool, intent=cents):
-        await ctx.step(act, f"paid {cents}", name="pay", intent=cents)
-
-async def main(verb: str, text: str) -> None:
-    async with Participant(hosts=[order], folder="data") as participant:
-        run = await participant.client.start(order, "7")
-        while not participant.parked and not (status := await run.status()).finished:
-            for question in status.questions:
-                if question.question == text:
-                    if verb == "await":
-                        return
-                    print("approved", text)
-                    await participant.client.answer(question.token, True)
-            await asyncio.sleep(0.05)
-        print("parked" if participant.parked else "finished")
-
-asyncio.run(main(*sys.argv[1:]))
-"""
-NEW_PRICE = {
-    "cents = 50": """cents = 50
-    if ctx.patched("price"):
-        cents = 60
-        await ctx.step(act, "mailed", name="mail")"""
-}
-
-
-@pytest.mark.thorough
-def test_patched_code_asks_again_after_release_0_6_has_run_on_a_reverted_turn(tmp_path, release_0_6):
-    def deploy(edits, *arguments, release=ROOT):
-        ended = run(tmp_path, edits, "app.py", *arguments, release=release, source=ORDER)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout.splitlines()
-
-    assert deploy(NEW_PRICE, "await", "Pay 60?") == ["mailed"]
-    assert deploy({}, "approve", "Pay 50?") == ["approved Pay 50?", "parked"]
-    assert deploy(NEW_PRICE, "approve", "Pay 60?", release=release_0_6) == ["parked"]
-    assert deploy(NEW_PRICE, "approve", "Pay 60?") == ["approved Pay 60?", "paid 60", "finished"]

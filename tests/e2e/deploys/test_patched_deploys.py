@@ -71,4 +71,4 @@ def test_check_refuses_a_payment_that_became_a_message(tmp_path):
     (tmp_path / "shop.py").write_text(edited.replace("asyncio.run(main(*sys.argv[1:]))", "agents = [Order]"))
     checked = run("-m", "cleancut", "check", "--app", "shop:agents", "--dir", "data")
     assert checked.returncode == 1
-    assert "order/a: its open turn omits the recorded step pay" in checked.stdout
+    assert "order/a: it would wait for other code: its open turn has recorded step pay" in checked.stdout

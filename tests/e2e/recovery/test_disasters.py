@@ -43,7 +43,7 @@ def cluster(start, cleancut, count):
 def close_gap(cleancut):
     """Returns its name."""
     (alert,) = block_until(lambda: [row for row in cleancut("status")["alerts"]["listed"] if row["gap"]])
-    cleancut(f"effects close-gap {alert['gap']}")
+    cleancut(f"steps close-gap {alert['gap']}")
     block_until(lambda: not cleancut("status")["alerts"]["listed"])
     return alert["gap"]
 

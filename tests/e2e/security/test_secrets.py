@@ -91,9 +91,7 @@ def test_in_an_encrypted_cluster_a_canary_shows_in_no_store_log_metric_or_listin
     request = urllib.request.Request(f"http://127.0.0.1:{http}/metrics", headers={"Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request) as answer:
         said = [answer.read().decode()]
-    listings = (
-        "status,doctor,participants,topology,agent list,effects list,questions list,dead-letters list,policy show"
-    )
+    listings = "status,doctor,participants,topology,agent list,steps list,questions list,dead-letters list,policy show"
     listings += ",epoch list,epoch show latest,epoch why latest,epoch verify latest,epoch state latest"
     listings += ",epoch restore latest --check,store check,store usage"
     for command in listings.split(","):
