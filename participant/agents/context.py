@@ -1139,7 +1139,10 @@ class Context(WorkflowHints):
         """
         if check.action is not checks.Action.FAILS_TURN or self.closed:
             warn_once(check.describe(mistake), about)
-        elif not self.waives(check, mistake):
+            return
+        if self.host.caller is not None:
+            self.host.caller.require_records(self)  # only they tell whether an earlier release has begun the turn
+        if not self.waives(check, mistake):
             raise self.fail_turn(check.describe(mistake))
 
     def waives(self, check: checks.Check, mistake: str) -> bool:

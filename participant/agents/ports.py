@@ -96,6 +96,10 @@ class Caller(Protocol):
         """See `Context.now`; nanoseconds since 1970."""
         ...
 
+    def require_records(self, context: Context) -> None:
+        """If the effect ledger is still loading, raise `asyncio.CancelledError`, and run the turn again later."""
+        ...
+
     def patched(self, context: Context, name: str) -> bool: ...
 
     def time_of_day(self) -> int:

@@ -82,7 +82,7 @@ class Accepted(msgspec.Struct, array_like=True, frozen=True, tag=4):
     token: str
     intent: bytes
     places: tuple[Place, ...] | None = None
-    """None leaves them unchanged. Older releases ignore this field, so they can still read the log."""
+    """None leaves them unchanged."""
 
 
 class Closed(msgspec.Struct, array_like=True, frozen=True, tag=5):

@@ -45,6 +45,7 @@ WAIVED: Final = frozenset(
         checks.UNDECLARED_ATTRIBUTE,
         checks.UNHANDLED_TIMER,
         checks.UNNAMED_CAPABILITY,
+        checks.UNTYPED_ENUM,  # only in a step's result, which ends with the turn
     }
 )
 
@@ -62,8 +63,8 @@ def is_adopted(context: Context) -> bool:
         if not step_around(entry.name)
     }
     before_commit = journal.pop(BEFORE_COMMIT, None)
-    undone = [] if host.undone_effects is None else host.undone_effects.of_turn(context.turn_id)
-    entries = [entry for entry in undone if not step_around(entry.name)]
+    in_ledger = None if host.steps is None else host.steps.histories.earlier(host, context.turn_id)
+    entries = [entry for entry in in_ledger or () if not step_around(entry.name)]
     earlier, _, _ = read_earlier(context.turn_id, journal, entries, 0, 0)
     inherited = Standing.OWN
     if before_commit is not None and not context.is_workflow:

@@ -90,7 +90,7 @@ def check_assignments(context: Context, message_type: str, before: dict[str, obj
             attributes[name] = before[name]
         else:
             del attributes[name]
-    context.report_mistake(checks.UNDECLARED_ATTRIBUTE, mistake)
+    raise context.fail_turn(checks.UNDECLARED_ATTRIBUTE.describe(mistake))
 
 
 def _is_lost(agent: Agent, name: str, before: dict[str, object]) -> bool:

@@ -74,8 +74,8 @@ def _recipients(mail: Any) -> object:
 class _Readers(msgspec.Struct, frozen=True):
     content: Callable[[Any], object] | None = None
     """What a step compares."""
-    strict_content: Callable[[Any], object] | None = None
-    """What a step compares only under ``strict``, because a correct program may put a nonce into it."""
+    request_content: Callable[[Any], object] | None = None
+    """Like `content`, but the old identities of an adopted turn lack it (`participant.legacy.adoption`)."""
     details: Callable[[Any], dict[str, object]] | None = None
     """What a nested run compares. For a step, these are only clues."""
     may_be_data: bool = True
@@ -85,16 +85,16 @@ class _Readers(msgspec.Struct, frozen=True):
 _TYPES: Final = {
     "_io._IOBase": _Readers(details=_file),
     "aiohttp.ClientSession": _Readers(details=_http_client),
-    "email.Message": _Readers(strict_content=_recipients, details=_mail),
+    "email.Message": _Readers(request_content=_recipients, details=_mail),
     "httpx.BaseClient": _Readers(details=_http_client),
     "httpx.Headers": _Readers(may_be_data=False),
-    "httpx.Request": _Readers(strict_content=lambda request: _request(request, getattr(request, "_content", None))),
+    "httpx.Request": _Readers(request_content=lambda request: _request(request, getattr(request, "_content", None))),
     "httpx.Response": _Readers(details=_http_response),
     "httpx2.BaseClient": _Readers(details=_http_client),
     "httpx2.Headers": _Readers(may_be_data=False),
     "httpx2.Response": _Readers(details=_http_response),
     "re.Match": _Readers(content=lambda match: [match[0], *match.groups()], details=_match),
-    "requests.PreparedRequest": _Readers(strict_content=lambda request: _request(request, request.body)),
+    "requests.PreparedRequest": _Readers(request_content=lambda request: _request(request, request.body)),
     "requests.Response": _Readers(details=_http_response),
     "requests.Session": _Readers(details=_http_client),
     "sqlite3.Row": _Readers(content=_row),
@@ -113,7 +113,7 @@ def _readers_of(cls: Any) -> _Readers:
 def content_reader(cls: Any, *, compare_objects: bool) -> Callable[[Any], object] | None:
     """Return the function that reads the content of this class's instances, if there is one."""
     readers = _readers_of(cls)
-    return readers.content or (readers.strict_content if compare_objects else None)
+    return readers.content or (readers.request_content if compare_objects else None)
 
 
 def may_be_data(cls: Any) -> bool:

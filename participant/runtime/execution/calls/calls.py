@@ -257,6 +257,11 @@ class CallRunner:
             run.exact.request(Sort.READING, "ctx.now()")
         return run.time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
+    def require_records(self, context: Context) -> None:
+        host = context.host
+        if host.steps is not None and host.steps.histories.earlier(host, context.turn_id) is None:
+            run_of(context).history_or_postpone()
+
     def patched(self, context: Context, name: str) -> bool:
         is_new = run_of(context).is_patched(name)
         self.environment.patch_answered(context.self_id, name, is_new=is_new)

@@ -41,13 +41,13 @@ def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[b
 def refuse_lost_enum(context: Context, call: StepCall, notes: str) -> None:
     """Fail the turn if the running code has written such a note."""
     if not context.closed and (part := note_in(notes, _prefix(context, call))):
-        raise context.fail_turn(
-            checks.UNTYPED_ENUM.describe(
-                f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. "
-                "Declare its type in the function's return annotation, or return its .value. Then retry: the step's "
-                "result is recorded, and it will not run again"
-            )
+        mistake = (
+            f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. "
+            "Declare its type in the function's return annotation, or return its .value"
         )
+        if not context.waives(checks.UNTYPED_ENUM, mistake):
+            retry = "Then retry: the step's result is recorded, and it will not run again"
+            raise context.fail_turn(checks.UNTYPED_ENUM.describe(f"{mistake}. {retry}"))
 
 
 def _prefix(context: Context, call: StepCall) -> str:

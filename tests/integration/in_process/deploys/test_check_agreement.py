@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import sys
+from contextlib import nullcontext
 from types import ModuleType
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from cleancut import Agent, Context, DeadLetter, Participant, Say, handler, value
 from participant.testing.check.run import Check
 from protocol.restore.last_program import read_last_program
+from tests.support.old_turns import as_earlier_release
 from tests.support.waiting import until
 
 PROGRAM = """
@@ -83,6 +85,13 @@ EDITS = {
     "payment that uses an added step": ({CLASSIFY: f"cents += {SCREEN}"}, "untried", "if the new step screen returns"),
     "unreadable queued message": (NEW_REQUIRED_FIELD, "problem", "a waiting message would become a dead letter"),
 }
+HELD = {
+    "reworded step": "gives it other values",
+    "renamed step": "name='send_mail'",
+    "added payment with the same intent": "asks for step pay first",
+    "other payment": "gives it other values",
+}
+"""The findings that differ if the turn has a script. Those above are for a turn that the new code adopts."""
 
 
 class Shop:
@@ -116,7 +125,11 @@ class Shop:
 
     async def ships(self, team):
         await team.ingest("order/1", Say("go"))
-        await until(lambda: "ship" in self.done or team.parked or team.dead_letters)
+
+        async def has_ended():
+            return "ship" in self.done or team.dead_letters or await team.client.blocked_turns()
+
+        await until(has_ended)
         assert [line for line in self.done if line != "ship"] == ["mail", "pay"]
         return "ship" in self.done
 
@@ -126,12 +139,17 @@ def shop(tmp_path, monkeypatch):
     return Shop(tmp_path, monkeypatch)
 
 
-@pytest.mark.parametrize(("edits", "level", "words"), EDITS.values(), ids=EDITS)
-async def test_check_predicts_what_a_waiting_workflow_does(shop, edits, level, words):
-    async with shop.running() as team:
-        await team.client.start(shop.app.order, "1", 5)
-        await team.ingest("order/1", shop.app.Paid(5, "thanks"))
-        await until(lambda: "pay" in shop.done)
+@pytest.mark.parametrize("is_old", [False, True], ids=["own", "adopted"])
+@pytest.mark.parametrize("edit", EDITS)
+async def test_check_predicts_what_a_waiting_workflow_does(shop, edit, is_old):
+    edits, level, words = EDITS[edit]
+    if edit in HELD and not is_old:
+        level, words = "problem", HELD[edit]
+    with as_earlier_release() if is_old else nullcontext():
+        async with shop.running() as team:
+            await team.client.start(shop.app.order, "1", 5)
+            await team.ingest("order/1", shop.app.Paid(5, "thanks"))
+            await until(lambda: "pay" in shop.done)
     findings = await shop.check(edits)
     assert list(findings) == ([level] if level else []), findings
     assert words in findings.get(level, "")
@@ -159,9 +177,10 @@ async def test_check_predicts_the_retry_of_a_dead_letter(shop, edits, levels):
 @pytest.mark.parametrize(("text", "levels"), [("Ship?", []), ("Send it?", ["warning"])])
 async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text, levels):
     shop.load({"ctx.receive(Say)": "ctx.ask('Ship?')"})
-    async with shop.running() as team:
-        await team.client.start(shop.app.order, "1", 5)
-        await until(lambda: team.questions)
+    with as_earlier_release():  # a script would hold the reworded question
+        async with shop.running() as team:
+            await team.client.start(shop.app.order, "1", 5)
+            await until(team.questions)
     findings = await shop.check({"ctx.receive(Say)": f"ctx.ask({text!r})"})
     assert list(findings) == levels, findings
     assert all("new token" in finding for finding in findings.values())
@@ -171,10 +190,11 @@ async def test_check_predicts_that_an_open_question_gets_a_new_token(shop, text,
 async def test_check_names_the_patch_that_a_revert_removes(shop, is_reverted):
     patched = {CLASSIFY: f'if ctx.patched("label"): await ctx.step(str, cents)\n    {CLASSIFY}'}
     shop.load(patched)
-    async with shop.running() as team:
-        await team.client.start(shop.app.order, "1", 5)
-        await team.ingest("order/1", shop.app.Paid(5))
-        await until(lambda: "pay" in shop.done)
+    with as_earlier_release():  # a script would name the patched step instead
+        async with shop.running() as team:
+            await team.client.start(shop.app.order, "1", 5)
+            await team.ingest("order/1", shop.app.Paid(5))
+            await until(lambda: "pay" in shop.done)
     finding = (await shop.check({} if is_reverted else patched)).get("untried", "")
     assert ("ctx.patched('label')" in finding) == is_reverted, finding
     assert "epoch trigger" not in finding

@@ -7,6 +7,7 @@ import pytest
 
 from cleancut import DidNotHappen, Participant, Retry, Say, Stop, TakeRecorded
 from participant.agents.persistence.code_digest import code_digest
+from tests.support.old_turns import without_scripts
 from tests.support.waiting import until
 
 PROGRAM = """
@@ -46,6 +47,8 @@ def bank():
 
 @pytest.fixture
 def deploy(tmp_path, monkeypatch, bank):
+    """A script would hold most of these edits first. These rules remain for an adopted turn and accepted code."""
+
     def participant(body):
         module = ModuleType("deployed_shop")
         module.bank = bank
@@ -53,7 +56,8 @@ def deploy(tmp_path, monkeypatch, bank):
         exec(PROGRAM.format(body=body), vars(module))
         return Participant(module.Shop("main"), folder=tmp_path)
 
-    return participant
+    with without_scripts():
+        yield participant
 
 
 async def fail_once(shop):

@@ -1,6 +1,7 @@
 """A side effect happens once and gets its own result, however the handler spells it and whatever a deploy edits."""
 
 import asyncio
+import contextlib
 import dataclasses
 import secrets
 import threading
@@ -16,6 +17,7 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 
 from cleancut import DidNotHappen, Say, TakeRecorded, once
 from participant.runtime.execution.replay import clocks
+from tests.support.old_turns import as_earlier_release
 from tests.support.redeployed import BOOK, Payment, pay, redeployed
 
 
@@ -195,18 +197,20 @@ async def test_values_that_cannot_be_read_run_once_and_equal_nothing(tmp_path):
 @pytest.mark.parametrize("fresh", [time.time, time.monotonic, uuid.uuid4, lambda: f"at {datetime.now(UTC)}"])
 async def test_fresh_bound_values_keep_their_records(tmp_path, fresh):
     body = paying(lambda ctx, name: ctx.step(partial(pay, name, fresh())), "ann", "bob")
-    async with redeployed(tmp_path, body, body, body) as turn:
+    begun_by = as_earlier_release if fresh is uuid.uuid4 else contextlib.nullcontext  # a new turn compares UUIDs
+    async with redeployed(tmp_path, body, body, body, begun_by=begun_by) as turn:
         assert await turn.result() == ["receipt ann", "receipt bob"]
     assert BOOK == ["ann", "bob"]
 
 
-@pytest.mark.parametrize("strict", [False, True])
-async def test_a_payment_that_differs_only_in_a_uuid_is_parked(tmp_path, strict):
+@pytest.mark.parametrize("is_adopted", [False, True])
+async def test_a_payment_that_differs_only_in_a_uuid_is_parked(tmp_path, is_adopted):
     first = str(uuid.uuid4())
     second = str(uuid.uuid4())
     versions = paying(SPELLINGS["partial"], first), paying(SPELLINGS["partial"], second, first)
-    async with redeployed(tmp_path, *versions) as turn:
-        assert ("gave its result to another call" in turn.parked.reason) != strict
+    begun_by = as_earlier_release if is_adopted else contextlib.nullcontext
+    async with redeployed(tmp_path, *versions, begun_by=begun_by) as turn:
+        assert ("gave its result to another call" in turn.parked.reason) == is_adopted
         await turn.settle(DidNotHappen())
         assert await turn.result() == [f"receipt {second}", f"receipt {first}"]
     assert [first, second] == BOOK
@@ -446,14 +450,12 @@ async def test_a_new_call_in_a_task_leaves_other_tasks_their_records(tmp_path):
 
 
 @pytest.mark.parametrize("option", ["key", "timeout", "repeatable", "codec"])
-async def test_an_option_goes_to_keywords_also_under_strict(tmp_path, option):
+async def test_an_option_goes_to_keywords(tmp_path, option):
     async def post(**keywords):
         return list(keywords)
 
     async def body(ctx, agent):
         return await ctx.step(post, **{option: 1})
 
-    async with redeployed(tmp_path / "released", body) as turn:
-        assert await turn.result() == [option]
-    async with redeployed(tmp_path / "strict", body) as turn:
+    async with redeployed(tmp_path, body) as turn:
         assert await turn.result() == [option]

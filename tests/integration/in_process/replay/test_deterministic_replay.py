@@ -32,6 +32,7 @@ from cleancut import (
 )
 from cleancut.testing import Cluster
 from participant.agents.steps.matching import Matcher
+from tests.support.old_turns import without_scripts
 from tests.support.programs import generated_handlers
 from tests.support.waiting import until
 
@@ -336,10 +337,12 @@ async def test_a_step_reached_earlier_and_abandoned_does_not_take_the_fallbacks_
         World.seen.append(await ctx.step(pay, "fallback"))
         return await ctx.ask("Ship?")
 
-    async with waiting_turn(tmp_path, body, how) as (cluster, again):
-        for runs in (2, 3):
-            await again()
-            await until(lambda runs=runs: len(World.seen) == runs or parked(cluster))
+    # A script holds the turn if another task, and no timeout, had prevented the step.
+    with without_scripts() if why == "a reworded rival" else contextlib.nullcontext():
+        async with waiting_turn(tmp_path, body, how) as (cluster, again):
+            for runs in (2, 3):
+                await again()
+                await until(lambda runs=runs: len(World.seen) == runs or parked(cluster))
     assert World.done == ["first", "fallback"]
     assert World.seen == ["receipt for fallback"] * 3
 

@@ -3,7 +3,7 @@
 import re
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from email.message import EmailMessage
 from email.utils import make_msgid
@@ -17,6 +17,7 @@ import pytest
 
 from cleancut import DidNotHappen
 from participant.agents.steps.heuristics.forms import FormReader, without_defaults
+from tests.support.old_turns import as_earlier_release
 from tests.support.redeployed import BOOK, pay, redeployed
 
 
@@ -76,18 +77,20 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, value):
 
 @pytest.mark.parametrize("cents", [6, None])
 @pytest.mark.parametrize("make", [ActiveRecord, select])
-async def test_a_changed_amount_parks_the_turn_without_strict(tmp_path, make, cents):
+async def test_a_changed_amount_parks_the_turn(tmp_path, make, cents):
     async with redeployed(tmp_path, paying(make, 5), paying(make, cents)) as turn:
         await turn.settle(DidNotHappen())
         assert await turn.result() == {str(cents): 2}
 
 
-async def test_a_request_may_have_a_nonce_without_strict(tmp_path):
-    async with redeployed(tmp_path, paying(VALUES["httpx"], 5), paying(VALUES["httpx"], 6)) as turn:
+async def test_a_request_of_an_adopted_turn_may_have_a_nonce(tmp_path):
+    async with redeployed(
+        tmp_path, paying(VALUES["httpx"], 5), paying(VALUES["httpx"], 6), begun_by=as_earlier_release
+    ) as turn:
         assert await turn.result() == {"6": 1}
 
 
-async def test_an_upload_may_have_a_random_boundary_without_strict(tmp_path):
+async def test_an_upload_may_have_a_random_boundary(tmp_path):
     body = paying(VALUES["upload"], 5)
     async with redeployed(tmp_path, body, body) as turn:
         assert await turn.result() == {"5": 1}
@@ -98,13 +101,18 @@ def stamped(read):
 
 
 @pytest.mark.parametrize(
-    ("read", "strict"),
-    [(lambda: f"at {datetime.now(UTC)}", True), (datetime.now, False), (time.time, True), (uuid4, False)],
-    ids=["text", "datetime", "number", "uuid"],
+    ("read", "begun_by"),
+    [
+        (lambda: f"at {datetime.now(UTC)}", nullcontext),
+        (datetime.now, nullcontext),
+        (time.time, nullcontext),
+        (uuid4, as_earlier_release),
+    ],
+    ids=["text", "datetime", "number", "uuid in an adopted turn"],
 )
-async def test_library_data_may_hold_a_fresh_value(tmp_path, read, strict):
+async def test_library_data_may_hold_a_fresh_value(tmp_path, read, begun_by):
     body = paying(stamped(read), 5, 6)
-    async with redeployed(tmp_path, body, body) as turn:
+    async with redeployed(tmp_path, body, body, begun_by=begun_by) as turn:
         assert await turn.result() == {"5": 1, "6": 2}
 
 
@@ -113,7 +121,7 @@ async def test_library_data_may_hold_a_fresh_value(tmp_path, read, strict):
     [(time.time, time.time, 6), (lambda: "2001-02-03", lambda: "2001-02-04", 5), (uuid4, uuid4, 5)],
     ids=["amount", "due date", "uuid"],
 )
-async def test_other_changes_of_library_data_park_a_strict_turn(tmp_path, first, second, cents):
+async def test_other_changes_of_library_data_park_the_turn(tmp_path, first, second, cents):
     async with redeployed(tmp_path, paying(stamped(first), 5), paying(stamped(second), cents)) as turn:
         await turn.settle(DidNotHappen())
         assert await turn.result() == {str(cents): 2}
@@ -131,6 +139,7 @@ def without_default(self, database, cents):
 async def test_an_edited_plain_class_needs_no_operator_forward_and_back(tmp_path, init):
     edited = type("ActiveRecord", (), {"__init__": init})
     async with redeployed(tmp_path, paying(ActiveRecord, 5), paying(edited, 5, 6)) as turn:
+        await turn.accept_code()  # for the added payment
         await turn.deploy(paying(ActiveRecord, 5, 6))
         assert await turn.result() == {"5": 1, "6": 2}
 

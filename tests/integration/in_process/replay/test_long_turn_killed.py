@@ -32,6 +32,7 @@ class Looper(Agent, kind="looper"):
     @handler
     async def on_go(self, ctx: Context, go: Go) -> list[str]:
         lines = self.lines
+        assert ctx.committed == len(lines)
         while (at := len(lines)) < 10:
             both = ctx.step(tool, f"{at}a", idempotent=True), asyncio.to_thread(tool, f"{at}b")
             lines.append(" ".join(await asyncio.gather(*both)))

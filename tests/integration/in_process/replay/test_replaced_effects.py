@@ -1,4 +1,7 @@
-"""A payment is not repeated when an edit or a retry moves it between a step and another agent."""
+"""A payment is not repeated when an edit or a retry moves it between a step and another agent.
+
+A script would hold these edits first. These rules remain for an adopted turn, accepted code and the inside of a step.
+"""
 
 import asyncio
 
@@ -6,7 +9,14 @@ import pytest
 
 from cleancut import DidNotHappen, Say, TakeRecorded
 from cleancut.sinks import MemorySink
+from tests.support.old_turns import without_scripts
 from tests.support.redeployed import BOOK, Payment, pay, redeployed
+
+
+@pytest.fixture(autouse=True)
+def _tolerant_rules():
+    with without_scripts():
+        yield
 
 
 async def by_step(ctx, agent):
@@ -42,8 +52,18 @@ BOTH_WAYS = [(by_step, by_call), (by_call, by_step)]
 
 
 def why_stopped(turn):
-    (stopped,) = (*turn.participant.parked, *turn.participant.dead_letters)
-    return stopped.reason
+    reasons = [stop.reason for stop in (*turn.participant.parked, *turn.participant.dead_letters)]
+    (reason,) = (*reasons, *turn.cluster.stopped.values())
+    return reason
+
+
+async def deploy_and_resume(turn, body):
+    """A real deploy would resume a stopped agent by itself. This one does not change the code of its class."""
+    await turn.deploy(body)
+    for agent in turn.cluster.stopped:
+        await turn.cluster.resume_agent(agent)
+    await turn.cluster.retry_dead_letters()
+    await turn.cluster.idle()
 
 
 @pytest.mark.thorough(
@@ -61,9 +81,7 @@ async def test_an_edit_stops_the_turn_until_it_is_patched(tmp_path, old, new, du
     async with redeployed(tmp_path, old, new, durability=durability) as turn:
         assert BOOK == ["ann"]
         assert "ctx.patched" in why_stopped(turn)
-        await turn.deploy(patched)
-        await turn.cluster.retry_dead_letters()
-        await turn.cluster.idle()
+        await deploy_and_resume(turn, patched)
         await turn.result()
         assert turn.cluster["clerk/main"].status == "receipt ann"
     assert BOOK == ["ann"]
@@ -117,9 +135,7 @@ async def test_a_message_does_not_leave_in_place_of_a_payment(tmp_path, old, new
             await turn.cluster.answer(turn.cluster.questions()[0].token, True)
         await turn.cluster.advance(10)
         assert "wants to send" in why_stopped(turn)
-        await turn.deploy(old)
-        await turn.cluster.retry_dead_letters()
-        await turn.cluster.idle()
+        await deploy_and_resume(turn, old)
         assert await turn.result() == "receipt ann"
     assert BOOK == ["ann"]
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from cleancut import Agent, Backoff, Context, NotDone, Retry, WorkflowContext, handler, workflow
+from cleancut import Agent, Backoff, Context, DidNotHappen, NotDone, Retry, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from tests.support.waiting import until
 
@@ -147,7 +147,11 @@ async def restarted_checkout(folder, form="agent"):
         await cluster.crash("p1")
         world.is_restarted = True
         await cluster.resume()
-        await until(lambda: world.results or cluster.participants["p1"].parked)
+
+        async def has_ended_or_stopped():
+            return world.results or await cluster.client.blocked_turns()
+
+        await until(has_ended_or_stopped)
         yield cluster
 
 
@@ -174,12 +178,17 @@ async def test_the_customer_is_billed_once(tmp_path, variant, form, has_outage):
 
 
 @pytest.mark.parametrize("has_outage", [False, True], ids=["first attempt", "retry"])
-async def test_a_replay_that_never_reaches_the_payment_parks_before_its_fallback(tmp_path, monkeypatch, has_outage):
+async def test_a_replay_that_never_reaches_the_payment_stops_before_its_fallback(tmp_path, monkeypatch, has_outage):
     monkeypatch.setattr("participant.agents.replay.timeouts.REPLAY_OVERDUE_SECONDS", 0.1)
     vars(world).update(limiter=for_ever, has_outage=has_outage)
     async with restarted_checkout(tmp_path) as cluster:
-        (parked,) = cluster.participants["p1"].parked
-        assert "card" in parked.reason
+        if has_outage:
+            # The step that the failed attempt has left in doubt is named first.
+            (parked,) = cluster.participants["p1"].parked
+            await cluster.participants["p1"].settle(parked.token, DidNotHappen())
+            await until(lambda: [turn for turn in cluster.participants["p1"].parked if turn.token != parked.token])
+        (blocked,) = await cluster.client.blocked_turns()
+        assert "card" in blocked.reason
         assert world.bills == ["card"]
 
 
