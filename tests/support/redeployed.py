@@ -94,6 +94,8 @@ class OpenTurn:
 
     async def failure(self):
         await self.cluster.advance(3600)
+        if self.cluster.stopped:
+            return self.cluster.stopped["clerk/main"]
         with pytest.raises(CallFailed) as raised:
             await self.result()
         return str(raised.value)

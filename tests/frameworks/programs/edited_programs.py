@@ -13,7 +13,7 @@ from langgraph.types import interrupt
 import cleancut.langgraph
 import cleancut.openai_agents
 import cleancut.pydantic_ai
-from cleancut import Participant
+from cleancut import Participant, Refused
 from tests.frameworks.rig import act
 
 
@@ -83,7 +83,13 @@ async def converse(folder, kind, text, answers):
             for question in host.questions():
                 if question.question["tool"] not in answers:
                     return f"asks about {question.question['tool']}"
-                await host.answer(question.token, answers[question.question["tool"]])
+                try:
+                    await host.answer(question.token, answers[question.question["tool"]])
+                except Refused:
+                    if held := await host.client.blocked_turns(cause="held"):
+                        return f"held: {held[0].reason}"
+                    if not host.parked:
+                        raise
         return reply.result()
 
 

@@ -39,6 +39,6 @@ def test_a_recorded_http_request_keeps_its_answer_if_that_fits_its_new_tools(rig
 def test_a_new_argument_of_a_once_tool_counts_only_if_it_is_not_at_its_default(rig):
     program = PROGRAMS + "with_arguments"
     assert rig.run(program, {}, {}) == "asks about refund"
-    assert rig.run(program, {"count": 2}, {"refund": True}).startswith("diverged")
+    assert rig.run(program, {"count": 2}, {"refund": True}).startswith("held")
     assert rig.run(program, {"count": 1}, {"refund": True}) == "did buy 1 tea"
     assert rig.tool_calls() == {"buy 1 tea": 1}

@@ -1,5 +1,7 @@
 """A subclass of `str`, such as LangChain's ``message.text``, identifies a step by its content."""
 
+import asyncio
+
 import pytest
 
 from cleancut import Agent, Context, Say, current, handler, once
@@ -37,7 +39,7 @@ async def test_each_call_finds_its_own_record_after_a_crash(tmp_path, protect, b
     class Desk(Agent, kind="desk"):
         @handler
         async def on_say(self, ctx: Context, say: Say) -> list[int]:
-            numbers = [await send(text) for text in texts]
+            numbers = await asyncio.gather(*map(send, texts))  # tasks may start in any order
             await ctx.ask("Done?", answer=bool)
             return numbers
 
