@@ -98,7 +98,8 @@ def coder(pattern: str):
 
         @handler
         async def on_task(self, ctx: Context, task: Task) -> None:
-            for at, (act, name) in list(enumerate(task.acts))[self.done.get(task.word, 0) :]:
+            start = self.done[task.word] if ctx.committed else 0
+            for at, (act, name) in list(enumerate(task.acts))[start:]:
                 await self.act(ctx, act, self.files / name, f"{task.word}.{at}")
                 if act == "commit":
                     self.done[task.word] = at + 1
