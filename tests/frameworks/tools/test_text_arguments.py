@@ -36,10 +36,13 @@ async def test_each_call_finds_its_own_record_after_a_crash(tmp_path, protect, b
 
     send = protect(Mailer().send)
 
+    async def in_task(text):
+        return await send(text)
+
     class Desk(Agent, kind="desk"):
         @handler
         async def on_say(self, ctx: Context, say: Say) -> list[int]:
-            numbers = await asyncio.gather(*map(send, texts))  # tasks may start in any order
+            numbers = await asyncio.gather(*map(in_task, texts))  # tasks may start in any order
             await ctx.ask("Done?", answer=bool)
             return numbers
 
