@@ -205,9 +205,11 @@ def test_a_fault_that_cannot_apply_is_refused(arguments, options, problem):
         run(Fault(*arguments, **options), after_loss=True)
 
 
-@pytest.mark.parametrize("kind", ["vanish", "database-down"])
-def test_a_named_kind_that_never_happens_is_refused_with_the_way_past(kind):
-    with pytest.raises(ConfigError, match=rf'{kind} cannot apply.*use Fault\("{kind}"'):
+@pytest.mark.parametrize(
+    ("kind", "remedy"), [("vanish", "remove it"), ("database-down", r'use Fault\("database-down"')]
+)
+def test_a_named_kind_that_never_happens_is_refused_with_the_way_past(kind, remedy):
+    with pytest.raises(ConfigError, match=f"{kind} cannot apply.*{remedy}"):
         run(kind)
 
 

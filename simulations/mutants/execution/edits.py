@@ -161,7 +161,12 @@ def removed_step_parks(patcher: Patcher) -> None:
     _returns(patcher, RunRecords, "is_harmless", result=False)
 
 
-@mutant("commit-forgets-effects", caught_by="I100", **_WITHOUT_SCRIPTS)
+@mutant(
+    "commit-forgets-effects",
+    caught_by="I100",
+    faults=setups.repeated("crash", range(1800, 5000, 500), who="p1"),
+    **_WITHOUT_SCRIPTS,
+)
 def commit_forgets_effects(patcher: Patcher) -> None:
     """Records after a commit do not show a repetition."""
     _repetition(patcher, something_else_came_next=False)

@@ -100,5 +100,7 @@ def _ledger_of(process: ParticipantProcess) -> Ledger:
             ledger.apply(change)
     entries = ledger.entries
     return Ledger(
-        entries.get, lambda epoch: [one for one in entries.values() if one.loose or one.closed_after >= epoch]
+        get=entries.get,
+        after=lambda epoch: [one for one in entries.values() if one.loose or one.closed_after >= epoch],
+        sample=entries.values,
     )
