@@ -45,20 +45,16 @@ OF_STATE = {
     "restoring-fails": (1, "desk/a and 1 more: on_restored fails"),
     "lacks-a-module": (1, "No module named 'no_such_library'"),
 }
+HELD = "it would wait for other code: its open turn has recorded step"
 OF_WORK = {
     "no-handler": (1, "desk/a: a waiting message would become a dead letter", "desk/a: a timer would", "'Remind'"),
     "message-type": (1, "desk/a: a timer would become a dead letter", "$.text"),
-    "message-field": (0, "warning: a Remind", "dropped: text", "no problems in the checked parts"),
-    "step": (
-        1,
-        "desk/a: its open turn would wait for a decision: step charge(Order(name='book'), 1)",
-        "wants bill(",
-        'name="charge"',
-    ),
-    "arguments": (1, "desk/b: its open turn would wait", "now wants (Order(name='lamp'), 5). Put the edit"),
-    "last-step": (1, "desk/b: its open turn would wait", "step ship", "by air"),
-    "no-step": (6, "not tried: desk/a", "has not reached the recorded step charge"),
-    "returns,no-step": (0, "warning: agent desk/a: an earlier run of this turn executed 1 steps"),
+    "message-field": (1, "looks like a rename"),
+    "step": (1, f"desk/a: {HELD} charge (Order(name='book'), 1)", "asks for step bill", "name='charge'"),
+    "arguments": (1, f"desk/b: {HELD} charge", "gives it other values"),
+    "last-step": (1, f"desk/b: {HELD} ship", "gives it other values"),
+    "no-step": (1, f"desk/a: {HELD} charge", "goes on to ctx.ask without it"),
+    "returns,no-step": (1, f"desk/a: {HELD} charge", "asks for ctx.sleep"),
     "turn-fails": (1, "desk/a and 1 more: its open turn over Order fails: AssertionError"),
 }
 
@@ -154,7 +150,7 @@ def test_check_advises_patched_and_requires_the_old_branch_for_old_turns(shop):
     cases = {
         "": FITS,
         "step": (1, advice),
-        "no-step": (6, advice),
+        "no-step": (1, advice),
         "patched": (*FITS, "keep the old branch of 'billing' for 2 open turns, as at desk/a"),
     }
     assert "can go" not in shop.check(cases, "--dir", shop.folder)
