@@ -132,6 +132,7 @@ async def run(spec: OddSpec) -> None:
         advertise=spec.advertise,
         local=spec.local or None,
         durability=spec.durability,
+        new_kinds=["kitchen", "courier"],  # the stages are alike, and one may work before the other has joined
         takes=spec.factories(),
         messages=[bank.Delivered, bank.Order, bank.Tick, bank.Transfer, *odd_agents.MESSAGES.values()],
     ) as participant:

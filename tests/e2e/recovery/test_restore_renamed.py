@@ -42,7 +42,7 @@ async def test_accounts_come_back_under_other_names_with_their_money(tmp_path):
 
         await until(registered, "the newcomer registers")
         await until(lost, "bank-3 is lost")
-        base = ("epoch", "restore", str(number), "--yes", "--dir", str(cluster.folder))
+        base = ("epoch", "restore", str(number), "--yes", "--allow-reordering", "--dir", str(cluster.folder))
         code, _, text = await cleancut(*base)
         assert code == 6, "nobody hosts the old names"
         assert next(iter(names)) in text

@@ -21,8 +21,9 @@ class Counter(Agent):
     @handler
     async def on_next(self, ctx, message: Next) -> str:
         self.count += 1
-        if self.count == int(sys.argv[2]):
+        if self.count == 4:
             await ctx.step(lambda: None, name="wait for the disk", idempotent=True)
+        if self.count == int(sys.argv[2]):
             os.kill(os.getpid(), signal.SIGKILL)
         return f"{self.count}:{os.getpid()}"
 

@@ -65,7 +65,7 @@ def test_check_tries_filed_turns_and_a_copy_asks_their_questions_again(start, cl
     program.end()
     cleancut("epoch verify latest")
     assert cleancut("check --app tests.e2e.programs.waiting_program:Claim")["tried"]["turns"] == count
-    assert "would wait for a decision" in json.dumps(
+    assert "would wait for other code" in json.dumps(
         cleancut("check --app tests.e2e.programs.waiting_program:Changed", code=1)
     )
     cleancut("epoch export latest --out all.cleancut")
