@@ -110,13 +110,13 @@ async def test_a_fix_that_keeps_the_payment_and_adds_a_step_needs_nobody(deploy,
     assert bank == ["charge", "create_payment"]
 
 
-async def test_the_same_code_may_take_another_branch_after_a_restart(deploy, bank):
+async def test_the_same_code_does_not_pay_on_another_branch_after_a_restart(deploy, bank):
     body = f"await (ctx.step(create_payment, 'o7') if 'open' in bank else {CHARGE}); bank.index('open')"
     await fail_once(deploy(body))
     bank.append("open")
     async with deploy(f"{body}  # a new comment") as shop:
-        assert await reply_of(shop) == "sold"
-    assert bank == ["charge", "open", "create_payment"]
+        await until(lambda: shop.parked)
+    assert bank == ["charge", "open"]
 
 
 @pytest.mark.parametrize("decision", [TakeRecorded(), DidNotHappen()])

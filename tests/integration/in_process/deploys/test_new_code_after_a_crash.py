@@ -7,6 +7,7 @@ import pytest
 
 from cleancut import Agent, Context, Participant, handler, migration, value
 from protocol.errors import RecoveryError
+from tests.support.waiting import until
 
 
 @dataclass
@@ -85,9 +86,9 @@ async def test_a_program_with_other_agents_and_kinds_keeps_the_logged_turns(tmp_
     assert await deposit(Participant(Cents("ann"), Cents("eve"), folder=tmp_path / "bank"), 0) == 700
 
 
-async def test_a_renamed_kind_keeps_its_agents_across_a_crash_and_a_duplicate_name_warns(tmp_path, caplog):
+async def test_a_renamed_kind_keeps_its_agents_across_a_crash_and_a_duplicate_name_is_refused(tmp_path, caplog):
     await deposit(Participant(hosts=[Euros], folder=tmp_path / "bank"), 7, crash=True)
     async with Participant(hosts=[Wallet], folder=tmp_path / "bank") as bank:
         assert await bank.call("account/ann", Deposit(0)) == 7
-        assert await bank.call("wallet/ann", Deposit(0)) == 0
-    assert "wallet/ann starts with empty state, although account/ann has state" in caplog.text
+        await bank.ingest("wallet/ann", Deposit(0))
+        await until(lambda: "wallet/ann would start with empty state, although account/ann has state" in caplog.text)

@@ -7,7 +7,15 @@ import pytest
 
 from cleancut import Agent, Backoff, BlockingContext, Context, DidNotHappen, LocalProtocolError, Retry, Say, handler
 from cleancut.testing import Cluster
+from tests.support.old_turns import without_scripts
 from tests.support.waiting import until
+
+
+@pytest.fixture
+def _no_scripts():
+    """A script would hold the edit. The other rules remain for adopted turns, accepted code and nested steps."""
+    with without_scripts():
+        yield
 
 
 class Shop:
@@ -304,6 +312,7 @@ def parked(shop):
 
 
 @pytest.mark.parametrize("meanwhile", [new_offer, old_offer])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_patched_code_asks_again_if_reverted_code_has_got_the_answer(shop, meanwhile):
     await shop.order(new_offer)
     await shop.deploy(old_offer)
@@ -322,6 +331,7 @@ async def test_patched_code_asks_again_if_reverted_code_has_got_the_answer(shop,
     assert PAID == ["insurance", "60"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_restore_keeps_the_second_answer(tmp_path):
     async with open_shop(tmp_path, "epoch") as shop:
         await shop.order(new_offer)
@@ -337,6 +347,7 @@ async def test_a_restore_keeps_the_second_answer(tmp_path):
     assert PAID == ["insurance", "60"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_nobody_is_asked_again_if_reverted_code_has_acted_on_the_answer(shop):
     await shop.order(new_offer)
     await shop.deploy(old_offer)
@@ -349,6 +360,7 @@ async def test_nobody_is_asked_again_if_reverted_code_has_acted_on_the_answer(sh
     assert PAID == ["insurance", "50"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_unpatched_edit_of_an_answered_question_still_stops_a_patched_turn(shop):
     def offer(cents):
         async def body(ctx):
@@ -365,6 +377,7 @@ async def test_an_unpatched_edit_of_an_answered_question_still_stops_a_patched_t
     assert "Pay 60?" in parked(shop)[0].reason
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_the_old_branch_counts_if_a_reverted_deploy_took_it_before_the_new_one_began(shop):
     is_suspended = True
 

@@ -17,8 +17,15 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 
 from cleancut import DidNotHappen, Say, TakeRecorded, once
 from participant.runtime.execution.replay import clocks
-from tests.support.old_turns import as_earlier_release
+from tests.support.old_turns import as_earlier_release, without_scripts
 from tests.support.redeployed import BOOK, Payment, pay, redeployed
+
+
+@pytest.fixture
+def _no_scripts():
+    """A script would hold the edit. The other rules remain for adopted turns, accepted code and nested steps."""
+    with without_scripts():
+        yield
 
 
 @dataclasses.dataclass
@@ -118,6 +125,7 @@ def paying(spelling, *names):
 
 
 @pytest.mark.parametrize("how", SPELLINGS)
+@pytest.mark.usefixtures("_no_scripts")
 async def test_reordered_payments_get_their_own_receipts(tmp_path, how):
     async with redeployed(tmp_path, paying(SPELLINGS[how], "ann", "bob"), paying(SPELLINGS[how], "bob", "ann")) as turn:
         assert await turn.result() == ["receipt bob", "receipt ann"]
@@ -139,6 +147,7 @@ async def test_reordered_payments_get_their_own_receipts(tmp_path, how):
     ("how", "durability"),
     [*((how, "turn") for how in SPELLINGS), ("method", "epoch"), ("secret", "epoch"), ("argument", "epoch")],
 )
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_changed_payment_is_parked_and_runs_after_one_operator_decision(tmp_path, how, durability):
     versions = paying(SPELLINGS[how], "ann"), paying(SPELLINGS[how], "bob", "ann")
     async with redeployed(tmp_path, *versions, durability=durability) as turn:
@@ -162,6 +171,10 @@ async def test_a_retry_that_skips_a_paid_invoice_does_not_book_the_next_with_its
     async with redeployed(tmp_path, body) as turn:
         await turn.cluster.advance(60)
         await turn.settle(DidNotHappen())
+        await turn.cluster.answer(turn.cluster.questions()[0].token, True)
+        await turn.cluster.idle()
+        assert "has taken another branch" in turn.cluster.stopped["clerk/main"]  # the result lacks Ann's receipt
+        await turn.cluster.resume_agent("clerk/main")
         assert await turn.result() == ["receipt bob"]
 
 
@@ -204,6 +217,7 @@ async def test_fresh_bound_values_keep_their_records(tmp_path, fresh):
 
 
 @pytest.mark.parametrize("is_adopted", [False, True])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_payment_that_differs_only_in_a_uuid_is_parked(tmp_path, is_adopted):
     first = str(uuid.uuid4())
     second = str(uuid.uuid4())
@@ -335,6 +349,7 @@ async def refresh():
 
 @pytest.mark.parametrize("option", ["idempotent", "repeatable"])
 @pytest.mark.parametrize("edited", ["x$", "$x", "$", "yx$", "xy$", "$yx", "ry$x"])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_harmless_steps_may_be_added_removed_and_moved(tmp_path, option, edited):
     def version(plan):
         async def body(ctx, agent):
@@ -358,6 +373,7 @@ async def test_harmless_steps_may_be_added_removed_and_moved(tmp_path, option, e
 
 
 @pytest.mark.parametrize("is_bound", [False, True])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_idempotent_step_that_generates_a_new_key_does_not_run_again(tmp_path, is_bound):
     async def body(ctx, agent):
         call = pay, "ann", secrets.token_urlsafe()
@@ -400,6 +416,7 @@ async def test_an_added_harmless_step_does_not_change_the_winner_of_a_recorded_r
 
 
 @pytest.mark.parametrize("wraps", [True, False])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_moving_a_payment_into_or_out_of_an_idempotent_step_parks_the_turn(tmp_path, wraps):
     async def bare(ctx, agent):
         return await ctx.step(pay, "ann")
@@ -423,12 +440,14 @@ def calling_in_tasks(memo, *names, **options):
     return body
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_reworded_call_in_a_task_has_diverged(tmp_path):
     async with redeployed(tmp_path, calling_in_tasks("a", "ann", "bob"), calling_in_tasks("b", "bob", "ann")) as turn:
         assert "has diverged" in await turn.failure()
     assert BOOK == ["ann", "bob"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_reworded_call_in_a_task_is_not_paid_again_after_a_rollback(tmp_path):
     versions = calling_in_tasks("a", "ann"), calling_in_tasks("b", "ann")
     async with redeployed(tmp_path, *versions, durability="epoch") as turn:
@@ -436,6 +455,7 @@ async def test_a_reworded_call_in_a_task_is_not_paid_again_after_a_rollback(tmp_
     assert BOOK == ["ann"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_reworded_call_in_a_task_may_take_its_reply(tmp_path):
     versions = [calling_in_tasks(memo, "ann", "bob", diverged="replay") for memo in "abc"]
     async with redeployed(tmp_path, *versions) as turn:
@@ -443,6 +463,7 @@ async def test_a_reworded_call_in_a_task_may_take_its_reply(tmp_path):
     assert BOOK == ["ann", "bob"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_new_call_in_a_task_leaves_other_tasks_their_records(tmp_path):
     async with redeployed(tmp_path, calling_in_tasks("a", "ann"), calling_in_tasks("a", "bob", "ann")) as turn:
         assert await turn.result() == ["receipt bob", "receipt ann"]

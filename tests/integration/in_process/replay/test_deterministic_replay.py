@@ -37,6 +37,13 @@ from tests.support.programs import generated_handlers
 from tests.support.waiting import until
 
 
+@pytest.fixture
+def _no_scripts():
+    """A script would hold the edit. The other rules remain for adopted turns, accepted code and nested steps."""
+    with without_scripts():
+        yield
+
+
 @dataclass
 class Go:
     text: str = ""
@@ -171,10 +178,12 @@ async def test_a_generated_handler_replays_deterministically(tmp_path, monkeypat
         World.seen.append(way.seen)
         return await ctx.ask("Go on?")
 
-    async with waiting_turn(tmp_path, body, how) as (cluster, again):
-        await again()
-        await answer_all(cluster)
-        assert cluster["clerk/main"].results == ["True"]
+    # In seed 3, a race cancels tasks that may or may not have reached a step. A script holds a replay that differs.
+    with without_scripts() if seed == 3 else contextlib.nullcontext():
+        async with waiting_turn(tmp_path, body, how) as (cluster, again):
+            await again()
+            await answer_all(cluster)
+            assert cluster["clerk/main"].results == ["True"]
     assert World.seen[1] == World.seen[0]
 
 
@@ -377,9 +386,10 @@ async def test_step_reached_earlier_in_replay_waits_for_the_event_that_cancelled
         return await ctx.ask("Ship?")
 
     monkeypatch.setattr(Matcher, "match_by_position", note)
-    async with waiting_turn(tmp_path, body, "from the log") as (_, again):
-        await again()
-        await until(lambda: len(World.seen) == 2)
+    with without_scripts() if why == "a reworded rival" else contextlib.nullcontext():
+        async with waiting_turn(tmp_path, body, "from the log") as (_, again):
+            await again()
+            await until(lambda: len(World.seen) == 2)
     assert World.done == ["first"]
     assert ("pay_by_card", 1) not in placed
 
@@ -416,6 +426,7 @@ async def test_record_released_after_a_commit_reaches_a_thread_after_another_cra
 
 
 @pytest.mark.parametrize("fallback", ["at once", "in a task", "never"])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_new_step_that_is_cancelled_and_not_awaited_leaves_the_next_one_its_record(tmp_path, caplog, fallback):
     """A deploy starts a hedge where the fallback payment was recorded, and cancels it.
 
@@ -628,6 +639,7 @@ async def test_named_lanes_keep_their_results_when_their_tasks_begin_in_another_
     assert World.done == ["roll", "roll"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_sequential_handler_matches_steps_in_any_order_and_writes_no_page(tmp_path):
     order = ["a", "b", "c"]
 
@@ -782,6 +794,7 @@ async def test_two_lambdas_with_one_key_do_not_share_a_result_silently(tmp_path)
     ("decision", "done", "receipt"),
     [(TakeRecorded(), ["o1"], "receipt for o1"), (DidNotHappen(), ["o1", "o1 by card"], "receipt for o1 by card")],
 )
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_unmatched_step_blocks_a_new_one_until_an_operator_decides(tmp_path, how, decision, done, receipt):
     """The turn has paid with `pay`, and its replay calls `pay_by_card` there.
 
@@ -810,6 +823,7 @@ async def test_an_unmatched_step_blocks_a_new_one_until_an_operator_decides(tmp_
     assert World.done == done
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_unmatched_step_blocks_even_after_other_turns_ran_first(tmp_path):
     function = [pay]
 
@@ -830,6 +844,7 @@ async def test_an_unmatched_step_blocks_even_after_other_turns_ran_first(tmp_pat
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_unmatched_step_blocks_across_repeated_rollbacks(tmp_path, durability):
     """The turn pays after seven epochs, and then its code changes.
 
@@ -968,7 +983,7 @@ async def test_after_other_messages_a_turn_may_take_another_path_unless_its_code
         assert parked(cluster)[0].step == "pay"
 
 
-async def test_a_later_attempt_may_take_another_path_and_the_log_says_what_is_left(tmp_path, caplog):
+async def test_a_later_attempt_on_another_path_is_parked_before_it_pays_again(tmp_path):
     async def body(_agent, ctx, _go):
         if ctx.attempt == 1:
             await ctx.step(pay, "o1")
@@ -979,10 +994,12 @@ async def test_a_later_attempt_may_take_another_path_and_the_log_says_what_is_le
     async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
         await cluster.send("clerk/main", Go())
         await cluster.advance(1)
-    assert World.done == ["o1", "o1 by card"]
-    assert "executed 1 steps that the last run did not reach, such as pay" in caplog.text
+        (turn,) = parked(cluster)
+        assert "step pay('o1',) was done and is left over" in turn.reason
+    assert World.done == ["o1"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_handler_that_catches_the_parking_exception_in_a_loop_has_no_further_effect(tmp_path):
     function = [pay]
 
@@ -1005,6 +1022,7 @@ async def test_a_handler_that_catches_the_parking_exception_in_a_loop_has_no_fur
 
 
 @pytest.mark.parametrize("how", HOW)
+@pytest.mark.usefixtures("_no_scripts")
 async def test_a_question_with_another_text_has_another_token_and_the_old_one_takes_no_answer(tmp_path, how):
     text = ["Pay 5?"]
 
@@ -1242,7 +1260,7 @@ async def test_invalid_arguments_are_refused_by_name(tmp_path):
             with pytest.raises(ValueError, match="sleep"):
                 ctx.sleep(duration)
         with pytest.raises(LocalProtocolError, match=r"ctx.now\(\) inside of step"):
-            await ctx.step(lambda: ctx.now())  # noqa: PLW0108 - a method would have another name
+            await ctx.step(lambda: ctx.now(), repeatable=True)  # noqa: PLW0108 - a method has another name
         return "refused"
 
     World.body = body
