@@ -93,7 +93,7 @@ async def edit_messages(folder, count, shared):
     graph = create_deep_agent(ChatOpenAI(model="m"), [pay], backend=backend)
     coder = langgraph.kind("coder", graph, workspace=workspace("./project", shared=shared), undo=50)
     async with Participant(hosts=[coder], folder=folder) as team:
-        app = chat.ai_sdk("coder", team.client, conversation=lambda _, chat_id: chat_id)
+        app = chat.ai_sdk("coder", team.client, conversation=lambda _, chat_id: chat_id, revert_files=True)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as http:
             for number in range(count):
                 shell(f"echo work > colleague-{number}; git add .; git commit -qm colleague", Path("origin"))

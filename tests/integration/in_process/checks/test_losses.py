@@ -479,7 +479,7 @@ async def test_a_restore_is_refused_if_its_input_would_come_late(monkeypatch, ca
         if case.get("hangs"):
             raise ApiError(504, "timeout", "it has not answered")
         inputs = case.get("log", LaterInputs(count=1))
-        return Inspected(session=1, request=1, log_of=request(1).log_of, inputs=inputs)
+        return Inspected(session=1, request=1, inputs=inputs)
 
     ending = {"ended_at": case.get("ended_at", 20), "last_epoch": case.get("last_epoch", 2)}
     hosts = [
