@@ -37,9 +37,10 @@ class Fleet:
         log = f"{next(self._starts):02}-{name}"
         self.running[name] = self.site.start(code, log, *arguments)
         self.site.wait_for_log(log, ready)
+        return log
 
     def _start_worker(self, name, code, ready, **settings):
-        self._spawn(name, code, rolling_shop.__file__, "work", json.dumps(self.settings | settings), ready=ready)
+        return self._spawn(name, code, rolling_shop.__file__, "work", json.dumps(self.settings | settings), ready=ready)
 
     def stop_all(self, killed=()):
         """Stop the workers, and then the coordinators. A graceful stop needs its peers, so it precedes a kill."""
@@ -105,8 +106,9 @@ class RaftFleet(Fleet):
         # None of them is ready before a second one runs.
         for name in COORDINATORS:
             self._start_coordinator(name, code, ready="")
-        for name in WORKERS:
-            self.start(name, code)
+        # Nor does a worker join while a killed one has yet to return with its log.
+        for log in [self._start_worker(name, code, "", id=name, transport=self._broker.url) for name in WORKERS]:
+            self.site.wait_for_log(log, "has joined")
 
     def start(self, name, code, ready=""):
         if name in COORDINATORS:
