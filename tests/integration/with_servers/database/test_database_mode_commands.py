@@ -131,7 +131,7 @@ def test_a_restore_requested_while_no_worker_runs_is_done_by_the_next_worker(wor
         getattr(first, end)()
         check = [sys.executable, "-m", "cleancut", "check", f"--app={DESK}:Desk", f"--database={workers.url}"]
         assert subprocess.run(check, check=False).returncode == {"kill": 6, "stop": 0}[end]
-        said(f"epoch restore {epoch} --leave-out wrong --yes")
+        said(f"epoch restore {epoch} --leave-out wrong --allow-reordering --yes")
         workers.start(program=DESK)
         # The input of a worker that has left comes through a stand-in, so new input could overtake it.
         block_until(lambda: said("agent history desk/a", None).count("replied 2") == 2)
@@ -207,8 +207,8 @@ def test_the_preview_of_a_restore_across_a_deploy_warns_of_the_order_of_input(wo
     assert old.stop() == 0
     (new,) = workers.start(program=DESK)
     new.call("desk/a", Order("tea"))
-    assert "may overtake it" in " ".join(said(f"epoch restore {epoch} --check").split())
-    said(f"epoch restore {epoch} --yes")
+    assert "may overtake it" in " ".join(said(f"epoch restore {epoch} --check --allow-reordering").split())
+    said(f"epoch restore {epoch} --allow-reordering --yes")
 
 
 def test_a_restore_across_a_deploy_needs_consent_to_reorder_input(workers, said):
