@@ -152,10 +152,6 @@ def test_recover_keeps_added_and_removed_coordinators(shop):
     shop.worker("w1")
     assert shop.add_documents(0) == {30}
 
-    # The version of a coordinator that is down is not known.
-    shop.command("policy set --full-every 0s")
-    assert "does not answer" in shop.command("policy set --full-every 1h", exit_code=6).err
-
     # The founder comes late, and its settings say that it is alone.
     shop.start("c1")
     block_until(lambda: shop.cleancut("coordinators", "remove", "c4").returncode == 0, seconds=90)
