@@ -4,11 +4,16 @@ from simulations.run import run
 from simulations.sweeps.seeds import generate_run
 
 
-def run_until_reached(workload, wanted, *, seeds):
-    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired."""
+def run_until_reached(workload, wanted, *, seeds, scripts=None):
+    """Run seeds, which must pass, until all `wanted` probes were hit and all `wanted` kinds of fault have fired.
+
+    `scripts` replaces the option that each seed has chosen.
+    """
     unreached = set(wanted)
     for seed in seeds:
-        outcome = run(generate_run(seed, workload=workload))
+        spec = generate_run(seed, workload=workload)
+        spec.options.scripts = scripts or spec.options.scripts
+        outcome = run(spec)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         unreached.difference_update(outcome.probes, outcome.fired)
         if not unreached:

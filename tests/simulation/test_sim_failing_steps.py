@@ -42,7 +42,8 @@ class Observer(Agent, kind="account"):
     def __init__(self, name, function=pay, **options):
         super().__init__(name)
         self._function = function
-        self._options = options or {"idempotent": True}
+        # Only a step with its own retry policy may let the handler catch an unknown outcome.
+        self._options = {"retry": Retry(attempts=1)} | (options or {"idempotent": True})
 
     @handler
     async def on_withdraw(self, ctx: Context, withdraw: Withdraw) -> None:

@@ -96,7 +96,7 @@ class MixedWalk(InnerWalk):
 
     async def _call(self, node: Node, given: str) -> object:
         if "calls" not in self._mixed.options.features:
-            return await self._step(node._replace(form="once", how="method"), given)
+            return await self._once(node._replace(form="once", how="method"), given)
         return await super()._call(node, given)
 
     async def _bill(self, node: Node, given: str) -> object:
