@@ -124,7 +124,7 @@ def vocabulary(ctx):
         "signed_by": lambda name: ctx.receive(Signed, where=lambda signed: signed.by == name),
         "do": lambda what, **options: ctx.step(act, what, name=what, idempotent=True, **options),
         "failing": lambda what: ctx.step(act_after_deploy, what, name=what, idempotent=True, retry=DAILY),
-        "look_up": lambda: ctx.step(look_up, idempotent=True),
+        "look_up": lambda: ctx.step(look_up, repeatable=True),
         "read": lambda: ctx.step(str, 1, repeatable=True),
         "call": lambda what: ctx.call("desk/1", Say(what)),
         "call_for_a_day": lambda: ctx.call("desk/2", Paid(), timeout=None),

@@ -164,7 +164,7 @@ async def test_a_retry_that_skips_a_paid_invoice_does_not_book_the_next_with_its
         receipts = []
         for invoice in [invoice for invoice in invoices if invoice.status == "open"]:
             receipts.append(await ctx.step(invoice.pay))
-            if ctx.attempt == 1:
+            if invoice.supplier == "ann":
                 raise ConnectionError
         return receipts
 
@@ -174,8 +174,7 @@ async def test_a_retry_that_skips_a_paid_invoice_does_not_book_the_next_with_its
         await turn.cluster.answer(turn.cluster.questions()[0].token, True)
         await turn.cluster.idle()
         assert "has taken another branch" in turn.cluster.stopped["clerk/main"]  # the result lacks Ann's receipt
-        await turn.cluster.resume_agent("clerk/main")
-        assert await turn.result() == ["receipt bob"]
+    assert BOOK == ["ann", "bob"]
 
 
 async def test_the_operator_sees_the_ids_of_a_closure_and_no_other_value(tmp_path):
@@ -384,6 +383,7 @@ async def test_an_idempotent_step_that_generates_a_new_key_does_not_run_again(tm
     assert BOOK == ["ann"]
 
 
+@pytest.mark.usefixtures("_no_scripts")
 async def test_an_added_harmless_step_does_not_change_the_winner_of_a_recorded_race(tmp_path):
     """In the first run a timeout beats the model.
 
@@ -441,9 +441,10 @@ def calling_in_tasks(memo, *names, **options):
 
 
 @pytest.mark.usefixtures("_no_scripts")
-async def test_a_reworded_call_in_a_task_has_diverged(tmp_path):
+async def test_a_reworded_call_in_a_task_has_diverged(tmp_path, caplog):
     async with redeployed(tmp_path, calling_in_tasks("a", "ann", "bob"), calling_in_tasks("b", "bob", "ann")) as turn:
-        assert "has diverged" in await turn.failure()
+        await turn.cluster.advance(3600)
+        assert "the call of bank/main has diverged" in caplog.text
     assert BOOK == ["ann", "bob"]
 
 

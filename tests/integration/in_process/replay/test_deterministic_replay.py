@@ -1260,7 +1260,7 @@ async def test_invalid_arguments_are_refused_by_name(tmp_path):
             with pytest.raises(ValueError, match="sleep"):
                 ctx.sleep(duration)
         with pytest.raises(LocalProtocolError, match=r"ctx.now\(\) inside of step"):
-            await ctx.step(lambda: ctx.now(), repeatable=True)  # noqa: PLW0108 - a method has another name
+            await ctx.step(lambda: ctx.now(), retry=Retry(attempts=1))  # noqa: PLW0108 - for its name
         return "refused"
 
     World.body = body
