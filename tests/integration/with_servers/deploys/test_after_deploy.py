@@ -41,12 +41,12 @@ class Buyer(Agent, kind="buyer"):
         await ctx.call("approver/a", say)
 
 
-async def deploy(site, old, name, hosts):
+async def deploy(site, old, name, hosts, **settings):
     """Replace a worker. In a cluster the new one starts first."""
     if site.mode == "folder":
         await site.running.aclose()
-        return await site.start(name, hosts)
-    new = await site.start(name, hosts)
+        return await site.start(name, hosts, **settings)
+    new = await site.start(name, hosts, **settings)
     await old.leave()
     return new
 
@@ -59,11 +59,13 @@ async def test_restore_and_erasure_reach_the_log_of_a_replaced_worker(site, capl
     await team.call("customer/undone", Say(PRIVATE), token="bad")
     team = await deploy(site, team, "new", [Customer])
 
-    preview = await site.command("epoch restore before --check")
+    preview = await site.command("epoch restore before --check --allow-reordering")
     assert "2 inputs after the epoch" in preview
     assert "not listed" not in preview
-    assert "mistyped" in await site.command("epoch restore before --leave-out mistyped --yes", code=6)
-    await site.command("epoch restore before --leave-out bad --yes")
+    assert "mistyped" in await site.command(
+        "epoch restore before --leave-out mistyped --allow-reordering --yes", code=6
+    )
+    await site.command("epoch restore before --leave-out bad --allow-reordering --yes")
     await until(lambda: "has handed over the agents of old" in caplog.text)
     assert await team.call(ANN, Say("next")) == [PRIVATE, "next"]
 
@@ -104,7 +106,7 @@ async def test_a_kind_that_holds_messages_for_others_is_not_retired(site):
     await team.call("coupon/a", Say("one"))
     team = await deploy(site, team, "p2", [Forwarder])
     await team.call("forwarder/a", Say("coupon/a"))
-    team = await deploy(site, team, "p3", [Customer])
+    team = await deploy(site, team, "p3", [Customer], new_kinds=["customer"])
     await team.call(ANN, Say("one"))
     assert "a message for coupon/a" in await site.command("agent forget --match forwarder/* --yes", code=6)
 
@@ -141,5 +143,6 @@ async def test_the_http_restore_does_not_drop_the_agents_of_a_retired_kind(site)
     status, document, _ = await site.shop.made.call("POST", route, {})
     assert status == 409
     assert "no host for coupon/a" in str(document)
-    status, _, _ = await site.shop.made.call("POST", route, {"allow_unclaimed": True, "wait": True})
-    assert status == 201
+    options = {"allow_unclaimed": True, "allow_reordering": True, "wait": True}
+    status, document, _ = await site.shop.made.call("POST", route, options)
+    assert status == 201, document

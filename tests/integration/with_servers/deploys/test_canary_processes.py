@@ -66,7 +66,7 @@ def test_a_restore_delivers_the_input_in_the_log_of_a_lost_canary_again(workers,
     if moment == "after-failover":
         wait_until_left(workers, canary)
 
-    workers.api(f"/v1/epochs/{epoch}/restore", {"allow_unclaimed": True})
+    workers.api(f"/v1/epochs/{epoch}/restore", {"allow_unclaimed": True, "allow_reordering": True})
     block_until(lambda: (state := workers.ledger.state).incarnation == 2 and state.incarnation_begun)
     workers.api("/v1/policy", {"takeover_after_ms": 1}, method="PUT")
     block_until(lambda: [old.call(name, Add(0)) for name in counters] == [7] * 4)

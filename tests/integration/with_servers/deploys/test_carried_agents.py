@@ -145,7 +145,7 @@ async def test_a_declared_agent_and_its_outputs_need_neither_class_nor_sink(tmp_
         reply = await order(canary, "desk/main", "first")
         await order(canary, "guest/ann", "second")
         await vanish(canary)
-        old = await shop.start(successor, takes=False, guest=Diary, sinks=[])
+        old = await shop.start(successor, takes=False, guest=Diary, sinks=[], new_kinds=["diary"])
         assert await order(old, "diary/ann", "meanwhile") == ("old",)
         await take_epoch(shop)
 
