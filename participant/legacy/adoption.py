@@ -126,12 +126,20 @@ class Adoption:
         readings = call.readings = self._readings_of(call, call.identity)
         matcher = self._past.matcher
         nearest = matcher.nearest(call)
-        if (fitting := self._fitting_record(call, readings, nearest)) is not None:  # rule 1
+        fitting = self._fitting_record(call, readings, nearest)
+        if fitting is not None and not self._belongs_to_another(fitting, readings):  # rule 1
             self._continue_as(fitting, call, readings)
             return
         nearest = nearest or next(matcher.with_name_of(call), None)
         if nearest is None or self._may_read_as_recorded(nearest, call):  # rules 5 and 2
             _identify_as(call, readings.old, readings.old_values)
+
+    def _belongs_to_another(self, record: RecordedCall, readings: Readings) -> bool:
+        """Whether a run has found the record's own call behind a borrower. Lending it again would repeat that run."""
+        recorded = self._past.matcher.identity_of(record)
+        if recorded is None or not record.traits.needs_equal_call:
+            return False
+        return compare(recorded, readings.old) is not Match.EQUAL
 
     def _readings_of(self, call: Call, exact: Identity) -> Readings:
         if not isinstance(call, StepCall) or call.bound_values is None:
@@ -188,7 +196,8 @@ class Adoption:
         recorded = self._past.matcher.identity_of(record)
         assert recorded is not None, "the callers have compared it"
         old = readings.old
-        if self._fit(record, readings) is not Match.EQUAL:
+        # A call that equals the new identity may have borrowed the record in an earlier run. Its owner may still come.
+        if self._fit(record, readings) is not Match.EQUAL or compare(recorded, old) is not Match.EQUAL:
             self._past.matcher.watch_for_rivals(record, call, old)
         identity = replace(recorded, place=old.place, situation=old.situation, caller_situation=old.caller_situation)
         _identify_as(call, identity, readings.old_values)

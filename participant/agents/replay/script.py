@@ -110,6 +110,9 @@ class Script:
         if origin is None:
             return
         self._is_complete = True
+        # Other code that restores a claim's line cannot name the version that has made it, and stores 0.
+        if origin.code_version == 0 and self._has_made_last_step():
+            origin = replace(origin, code_version=self._origin.code_version)
         self._facts |= {
             "failed_attempt": origin.failed_attempts != history.failures,
             "edited": origin.code_version != self._origin.code_version,
@@ -124,6 +127,13 @@ class Script:
             self._causes.update(line.after)
             self._recorded_replies.update(line.replies)
         self._keep_binding(lines, is_cancelled=False)
+
+    def _has_made_last_step(self) -> bool:
+        """Whether the running code has first made the script's last step."""
+        earlier = self._past.matcher.earlier
+        steps = (line for line in reversed(self._history.lines) if line.sort is Sort.STEP)
+        record = next((earlier[line.position] for line in steps if line.position in earlier), None)
+        return record is not None and self._past.is_current(record.traits)
 
     def _restore_claimed_lines(self) -> None:
         """Append the lines of the steps since the last page."""
