@@ -54,7 +54,7 @@ class RunningTurn:
     def handler(self) -> Any:  # noqa: ANN401 - whatever can be awaited
         """Return the handler's coroutine, skipping the scheduler's frames."""
         coroutine: Any = self.task.get_coro()
-        while getattr(coroutine, "__qualname__", "").startswith("TurnExecutor."):
+        while getattr(coroutine, "__qualname__", "").startswith(("TurnExecutor.", "finish_script")):
             coroutine = coroutine.cr_await
         return coroutine
 

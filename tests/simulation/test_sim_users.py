@@ -264,7 +264,6 @@ def test_a_spinning_handler_is_reported_as_stuck():
         run_one(work, steps=20_000)
 
 
-@pytest.mark.filterwarnings("ignore:simulate. the fault .* took effect in no seed")
 @pytest.mark.filterwarnings("ignore:simulate. no fault met work")
 def test_invariant_that_never_sees_a_cut_is_reported():
     """The first crash comes before the first commit in some seed. Where participants leave, none recovers."""
@@ -276,6 +275,8 @@ def test_invariant_that_never_sees_a_cut_is_reported():
             )
         except AssertionError as error:
             return str(error)
+        except ConfigError:
+            pass  # one of the two faults has not happened in this seed
         return ""
 
     said = next(filter(None, map(alone, range(60))))

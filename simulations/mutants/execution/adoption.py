@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.replay.script import Script
+from participant.agents.steps.matching import Matcher
 from participant.legacy.adoption import Adoption
 from simulations.mutants.registry import mutant
 
@@ -22,6 +23,12 @@ def old_record_misread(patcher: Patcher) -> None:
 def rotated_key_diverges(patcher: Patcher) -> None:
     """An old turn stops at another self or closure on unchanged code."""
     patcher.method(Adoption, "take_despite_bound_values", lambda _: lambda self, call, record: False)
+
+
+@mutant("lent-record-forgotten", caught_by="I104", blind=False, workload="adopted")
+def lent_record_forgotten(patcher: Patcher) -> None:
+    """A call runs again after a similar one has got its record."""
+    patcher.method(Matcher, "lent_record", lambda _: lambda self, call: None)
 
 
 @mutant("old-random-sleep-held", caught_by="I104", blind=False, workload="adopted")

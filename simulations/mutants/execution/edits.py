@@ -113,12 +113,6 @@ def uuid_ignored(patcher: Patcher) -> None:
     _variables(patcher, lambda kinds: kinds | Fresh.UUID)
 
 
-@mutant("lent-record-forgotten", caught_by="I100", **_WITHOUT_SCRIPTS)
-def lent_record_forgotten(patcher: Patcher) -> None:
-    """A call runs again after a similar one has got its record."""
-    _returns(patcher, Matcher, "lent_record", result=None)
-
-
 @mutant("divergence-ignored", caught_by="I100", **_ORDERS)
 def divergence_ignored(patcher: Patcher) -> None:
     """A different call gets the next record."""

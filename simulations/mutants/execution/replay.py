@@ -96,9 +96,9 @@ def left_over_ignored(patcher: Patcher) -> None:
     patcher.method(HandlerRun, "is_overtaken_by", lambda _: lambda self, call: False)
 
 
-@mutant("code-version-ignored", caught_by="P11", world=setups.NO_SCRIPTS, **setups.SAME_WAY)
+@mutant("code-version-ignored", caught_by="I100", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)
 def code_version_ignored(patcher: Patcher) -> None:
-    """Changed code may skip the steps of a failed attempt."""
+    """The records of other code count as those of the running code."""
     patcher.method(RunRecords, "is_current", lambda _: lambda self, traits: True)
 
 

@@ -3,6 +3,7 @@
 - Each payment of an order happens once, and every run gets that payment's receipt.
 - On unchanged code, an order is never held, parked or failed.
 - Once this release has paid for an order, an edit that skips an earlier wait neither pays nor finishes.
+- An order whose invoices differ only in a UUID, and have changed places, may stop. It still pays none twice.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 from participant import DidNotHappen
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.world.prng import Prng
 
@@ -32,6 +35,8 @@ class Order:
     """What follows each payment. The first is the cooling-off period, which the edit removes."""
     cluster: SimulatedCluster
     random: Prng
+    swaps_invoices: bool = False
+    """Whether it follows no plan, and reads two invoices in another order after the upgrade."""
     is_acknowledged: bool = False
     is_upgraded: bool = False
     """Whether this release runs it, and no longer the earlier one."""
@@ -74,6 +79,10 @@ class Order:
         await asyncio.sleep(self.random.below(_PAYMENT_MS_MAX) / 1000)
         return self.receipts[number]
 
+    async def pay_invoice(self, invoice: UUID) -> str:
+        """Like `pay`, for the number that ends an invoice's id."""
+        return await self.pay(invoice.node)
+
     async def find(self, number: int, _token: str) -> str | DidNotHappen:
         """Resolve a payment that a crash has interrupted."""
         return self.receipts.get(number, DidNotHappen())
@@ -93,7 +102,9 @@ class Order:
 
     def stopped(self, reason: str) -> None:
         """Check a turn that is held, parked or failed."""
-        if not self.is_edited:
+        if self.swaps_invoices and self.is_upgraded:
+            self.has_finished = True  # it waits for a person
+        elif not self.is_edited:
             self._report(f"stops on unchanged code: {reason}")
         elif self.is_old:
             self.cluster.probes.hit("adopted.edit_stopped")

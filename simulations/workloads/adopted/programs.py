@@ -21,6 +21,7 @@ SPELLINGS: Final = ("argument", "mail", "uuid", "rotated-key")
 COOLING_OFF: Final = "cooling-off"
 WAITS: Final = ("question", "random-sleep", "random-send")
 _COOLING_OFF_SECONDS: Final = 0.4
+_BETWEEN_INVOICES_SECONDS: Final = 1.5
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -70,6 +71,9 @@ def make_agent(order: Order) -> Agent:
 async def _fulfil(ctx: Context) -> None:
     order: Order = cast("Any", ctx.host.agent).assignment()
     run = order.run_begins()
+    if order.swaps_invoices:
+        await _pay_invoices(ctx, order, (1, 0) if run else (0, 1))
+        return
     for number, wait in enumerate(order.waits):
         was_paid_before = number in order.receipts
         order.got_receipt(number, await _pay(ctx, order, number, run), was_paid_before=was_paid_before)
@@ -82,6 +86,15 @@ async def _fulfil(ctx: Context) -> None:
             await ctx.sleep(0.5)
         elif not order.is_edited:
             await ctx.sleep(_COOLING_OFF_SECONDS)
+    order.run_ends()
+
+
+async def _pay_invoices(ctx: Context, order: Order, numbers: tuple[int, ...]) -> None:
+    """The old records cannot tell these steps apart, so the first one may get the other's receipt."""
+    for number in numbers:
+        pay = partial(order.pay_invoice, UUID(int=number, version=4))
+        await ctx.step(pay, resolve=partial(order.find, number))
+        await ctx.sleep(_BETWEEN_INVOICES_SECONDS)
     order.run_ends()
 
 

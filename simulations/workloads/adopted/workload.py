@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from simulations.cluster.participant import ParticipantProcess
 
 _ORDERS: Final = 6
+_SWAPS_EVERY: Final = 4
+"""One seed in this many has an order with `Order.swaps_invoices`."""
 _POLL_SECONDS: Final = 0.25
 _FINISH_NS: Final = 30 * SECOND
 
@@ -70,7 +72,8 @@ class Adopted(WorkloadWithoutTotal):
         waits = (COOLING_OFF, *(random.pick(WAITS) for _ in range(random.between(3, 5))))
         spellings = tuple(random.pick(SPELLINGS) for _ in waits)
         cluster.trace.note(0, f"{kind}/{number}", "Plan", repr(list(zip(spellings, waits, strict=True))))
-        return Order(f"{kind}/{number}", spellings, waits, cluster, random)
+        swaps_invoices = number == 0 and self.options.seed % _SWAPS_EVERY == _SWAPS_EVERY - 1
+        return Order(f"{kind}/{number}", spellings, waits, cluster, random, swaps_invoices=swaps_invoices)
 
     def patch(self, stack: ExitStack) -> None:
         stack.callback(self._old_release.undo)
@@ -83,7 +86,8 @@ class Adopted(WorkloadWithoutTotal):
         self._old_release.undo()
         for order in self._orders.values():
             order.is_upgraded = True
-            may_edit = order.is_protected and not (order.has_met_edit or process.cluster.healing)
+            is_ready = order.is_protected and not order.swaps_invoices
+            may_edit = is_ready and not (order.has_met_edit or process.cluster.healing)
             order.is_edited = may_edit and bool(self._random.chance(1, 2))
 
     def agents(self, participant: str) -> list[Agent]:
