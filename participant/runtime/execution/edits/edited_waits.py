@@ -146,7 +146,10 @@ class EditedWaits:
 
     def length_before_deploy(self, wait: Position, length: int) -> int | None:
         """Return the length with which other code has begun a wait. None if it has ended, or belongs to this code."""
-        if event_of(wait) in self._replayed:
+        reads = self._history.reads
+        # A crash may lose the event that a held run has skipped. The wait has still ended.
+        was_skipped = reads.get(_SKIPPED) and reads.get(_CLOSED + encode(wait))
+        if event_of(wait) in self._replayed or was_skipped:
             return None
         if wait not in self._records:
             return length  # earlier releases recorded none
