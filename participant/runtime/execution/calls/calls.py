@@ -250,12 +250,21 @@ class CallRunner:
 
     def now(self, context: Context) -> int:
         """Return the wall-clock time, or the recorded time during replay."""
-        lane = context.current_lane()
+        if self.threads.is_other():
+            # Only the event loop may write the replay history. A thread's reading has no line in the script.
+            async def read() -> int:
+                return self._recorded_now(context)
+
+            return int(self.threads.wait(context, read))
         run = run_of(context)
-        if run.exact is not None and not self.threads.is_other():
+        if run.exact is not None:
             run.history_or_postpone()
             run.exact.request(Sort.READING, "ctx.now()")
-        return run.time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
+        return self._recorded_now(context)
+
+    def _recorded_now(self, context: Context) -> int:
+        lane = context.current_lane()
+        return run_of(context).time(("now", lane.name, lane.count("now"), b""), self.time_of_day())
 
     def require_records(self, context: Context) -> None:
         host = context.host

@@ -119,6 +119,41 @@ async def test_a_step_that_runs_again_sees_its_races_and_errors_as_before(tmp_pa
         assert await still_open(cluster) == []
 
 
+@pytest.mark.parametrize("how", WAYS)
+@pytest.mark.parametrize("where", ["step", "to_thread"])
+async def test_a_thread_reads_the_same_time_in_a_replay(tmp_path, how, where):
+    async def body(_, ctx):
+        def read_and_ask():
+            World.seen.append(ctx.now())
+            return ctx.blocking.ask("well?")
+
+        return await (ctx.step(read_and_ask, repeatable=True) if where == "step" else asyncio.to_thread(read_and_ask))
+
+    async with cluster_of(body, tmp_path, how) as cluster:
+        start = await cluster.epoch()
+        await cluster.send(W, Go())
+        await until(cluster.questions)
+        await cluster.advance("1m")
+        await interrupt(cluster, how, start)
+        await until(lambda: len(World.seen) == 2)
+        await answer_all(cluster)
+        assert cluster[W].results == ["yes"]
+        first, replayed = World.seen
+        assert first == replayed
+
+
+async def test_now_is_refused_in_the_thread_of_a_step_that_does_not_run_again(tmp_path):
+    async def body(_, ctx):
+        def read():
+            with pytest.raises(LocalProtocolError, match=r"ctx\.now\(\) inside of step .*does not run again"):
+                ctx.now()
+            return "refused"
+
+        return await ctx.step(read)
+
+    assert await run(body, tmp_path) == "refused"
+
+
 async def test_a_rollback_repeats_a_nested_call_but_keeps_finished_step_results(tmp_path):
     """A finished step has called another agent, and a rollback undoes that call.
 
