@@ -41,6 +41,9 @@ async def before(context: Context, wanted: str) -> None:
 
 def require_script(context: Context) -> None:
     """Like `before`, at the end of a handler that has not awaited anything."""
+    # Each restore has its own message, so the ledger has no script for it. A wait for the ledger would run it twice.
+    if context.host.restoring and context.run is None and not context.host.journals.get(context.turn_id):
+        return
     if _may_have_script(context) and (run := run_of(context)).exact is not None:
         run.history_or_postpone()
         run.exact.require_all("end")

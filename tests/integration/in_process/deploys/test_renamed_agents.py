@@ -59,7 +59,7 @@ async def test_what_was_in_flight_to_the_old_name_reaches_the_new_one() -> None:
         held = epoch.state("account/b")
         assert state.balance == held["balance"] + sum(one.amount for one in on_the_way)
         assert state.seen == sorted(state.seen)
-        assert {what.was for what in state.told} == {"account/b"}
+        assert [what.was for what in state.told] == ["account/b"]
         again = await cluster.epoch()
         assert "account/b" not in again.agents()
         assert "account/z" in again.agents()
@@ -103,7 +103,7 @@ async def test_old_name_can_be_reused_by_an_agent_absent_from_the_epoch() -> Non
         await cluster.restore(epoch, placement={"p1": ["account/a", "account/b"]}, renames={"account/a": "account/b"})
         await cluster.idle()
         assert cluster["account/b"].balance == epoch.state("account/a")["balance"]
-        assert {what.was for what in cluster["account/b"].told} == {"account/a"}
+        assert [what.was for what in cluster["account/b"].told] == ["account/a"]
         assert cluster["account/a"].balance == Account("a").balance
         assert not cluster["account/a"].told
 
