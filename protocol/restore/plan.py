@@ -182,7 +182,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
                 problems.append(f"no input with the token {token!r:.300} came after it")
         if self.late_input:
             problems.append(
-                f"{self.late_input[0]} no longer runs, so input that it accepted after the epoch "
+                f"{self.late_input[0]} no longer runs, so any input that it accepted after the epoch "
                 "would be handled after newer input, and could overwrite newer state"
             )
         return tuple(problems)

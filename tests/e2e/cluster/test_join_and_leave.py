@@ -160,6 +160,7 @@ async def test_a_participant_replaced_by_an_operator_is_no_longer_listed(tmp_pat
         async with Participant(Worker("a"), id="new", sinks=sinks, **running.settings) as new:
             await until(lambda: says("new declares worker/a"), "the newcomer stands by")
             assert "continue without it" in await cleancut("participants", "forget", "a")
+            # The log of a is on its own disk, so nobody can tell that it has no later input.
             assert "incarnation 2" in await cleancut("epoch", "restore", "latest", "--allow-reordering", "--yes")
             await new.wait_member()
             assert (await running.fields())["worker/a"]["seen"] == {"1": 1}

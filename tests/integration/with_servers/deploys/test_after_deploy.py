@@ -74,6 +74,18 @@ async def test_restore_and_erasure_reach_the_log_of_a_replaced_worker(site, capl
     assert not site.outside_epochs(PRIVATE)
 
 
+@pytest.mark.parametrize("site", ["database"], indirect=True)
+async def test_a_restore_needs_no_consent_if_the_replaced_worker_took_no_later_input(site):
+    team = await site.start("old", [Customer])
+    await team.call(ANN, Say("one"))
+    await site.command("epoch trigger --name before")
+    team = await deploy(site, team, "new", [Customer])
+    await team.call(ANN, Say("two"))
+
+    assert "1 input after the epoch" in await site.command("epoch restore before --check")
+    await site.command("epoch restore before --yes")
+
+
 @pytest.mark.thorough(but=["database"])
 @pytest.mark.parametrize("site", ["folder", "database", "raft"], indirect=True)
 async def test_forgetting_all_agents_retires_a_removed_kind(site):
@@ -143,6 +155,11 @@ async def test_the_http_restore_does_not_drop_the_agents_of_a_retired_kind(site)
     status, document, _ = await site.shop.made.call("POST", route, {})
     assert status == 409
     assert "no host for coupon/a" in str(document)
+
+    # p1 took no input after the epoch. But nobody can tell, since its log is on its own disk.
+    _, plan, _ = await site.shop.made.call("POST", f"/v1/epochs/{epoch}/check", {"allow_unclaimed": True})
+    assert plan["late_input"] == ["p1"]
+    assert "the input of p1 is not listed: it is not running" in plan["notes"]
     options = {"allow_unclaimed": True, "allow_reordering": True, "wait": True}
     status, document, _ = await site.shop.made.call("POST", route, options)
     assert status == 201, document
