@@ -165,6 +165,21 @@ def checks_named_in(findings):
     return named
 
 
+def test_check_warns_of_a_replaced_kind_but_not_of_one_that_is_only_added_or_removed(shop):
+    shop.begin(3, ["plain"])
+    # No message has reached ``quote``, but 0.8.0 did not record which kinds were used.
+    removed = {"QuotingAgent, PricingAgent]": "PricingAgent]"}
+    added = {"record_model_calls()\n": 'class Offer(QuotingAgent, kind="offer"): ...\n\n\nrecord_model_calls()\n'}
+    added["payment, Inbox]"] = "payment, Inbox, Offer]"
+
+    (finding,) = shop.check(removed | added)
+    assert finding["level"] == "warning"
+    assert "the kind quote is gone and offer is new" in finding["text"]
+    assert finding["text"].endswith("[check: renamed-kind]")
+    assert shop.check(added) == []
+    assert shop.check(removed) == []
+
+
 def test_check_names_what_will_stop_new_turns_until_it_is_declared(shop):
     shop.begin(0, ["price", "caught", "trace_id", "rotated_key", "random_send"])
     stored_only = {("warning", "quote", "known-outcome"), ("warning", "quote", "idempotent-effect")}
