@@ -290,7 +290,8 @@ CHANGED_BOUND_VALUE: Final = Check(
     Action.FAILS_TURN,
     finds="A replayed step has [another value in `self` or its closure](steps.md#how-a-step-is-recognised), such as "
     "a UUID. It has diverged.",
-    remedy="Take such values from `ctx`, make them inside the step, or keep a client in a module's variable.",
+    remedy='Make such a value inside the step, and pass `diverged="replay"` until the open turns have ended. In new '
+    "code, take it from `ctx`, and keep a client in a module's variable.",
 )
 REDIRECTED_CALL: Final = Check(
     "redirected-call",

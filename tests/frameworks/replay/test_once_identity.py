@@ -217,7 +217,7 @@ async def test_a_new_uuid_in_a_closure_parks_the_turn_unless_it_is_ignored(tmp_p
         return pay(number)
 
     outcome = await replayed(tmp_path, traced, "AB", "AB")
-    assert outcome == ["receipt A", "receipt B"] if ignore else "Take a random id or a time from ctx" in outcome
+    assert outcome == ["receipt A", "receipt B"] if ignore else "take such a value from ctx" in outcome
     assert PAID == ["A", "B"]
 
 

@@ -131,6 +131,22 @@ def test_an_edit_after_the_adoption_stops_the_turn_until_it_is_reverted(shop, le
     shop.finish()
 
 
+@pytest.mark.parametrize("is_adopted_first", [False, True], ids=["with the upgrade", "in a later deploy"])
+def test_the_remedy_for_a_random_value_stops_no_open_turn(shop, is_adopted_first):
+    shop.begin(0, ["trace_id"])
+    (finding,) = shop.check()
+    assert 'inside the step, and pass diverged="replay"' in json.dumps(finding).replace("\\", "")
+    if is_adopted_first:
+        assert shop.replay() == {}
+
+    shop.finish(
+        {
+            "note(ctx, trace and payee)\n\n    await ctx.step(charge)": "note(ctx, uuid.uuid4() and payee)\n\n"
+            '    await ctx.step(charge, diverged="replay")'
+        }
+    )
+
+
 def test_values_that_have_varied_do_not_stop_a_later_deploy(shop):
     shop.begin(0, [*WITH_RANDOM_VALUES, "mail", "random_send", "agent_caught"])
     assert shop.replay() == {}
