@@ -96,7 +96,7 @@ def _never_set_aside(patcher: Patcher) -> None:
     patcher.method(UndoneWork, "deadline_for", lambda _: lambda self, turn, now, **_: None)
 
 
-@mutant("unreached-in-silence", caught_by="I170", blind=False, workload="books")
+@mutant("unreached-in-silence", caught_by="I170", blind=False, workload="books", world={"turns": False})
 def _unreached_not_reported(patcher: Patcher) -> None:
     """An undone payment that no turn reaches again is not reported."""
     patcher.method(UndoneWork, "unreached", lambda _: lambda self, host: [])

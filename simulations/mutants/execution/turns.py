@@ -342,7 +342,11 @@ def step_begun_unsynced(patcher: Patcher) -> None:
 
 
 @mutant(
-    "input-acknowledged-on-entering", caught_by="I19", turns=True, faults=("crash", "crash-together"), **setups.OUTSIDE
+    "input-acknowledged-on-entering",
+    caught_by="I19",
+    turns=True,
+    faults=setups.repeated("crash-at", range(1000, 4000, 400), point="log.before_sync"),
+    **setups.OUTSIDE,
 )
 def input_acknowledged_on_entering(patcher: Patcher) -> None:
     """An input that is delivered before its sync is acknowledged immediately."""

@@ -240,6 +240,8 @@ class Trader(OrderTaker, kind="trader"):
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Transfer the amount if the balance covers it."""
+        if isinstance(self, OrderedTrader):
+            self._services.audit.begins_in_order(order, self, self.finished)
         if order.cents <= OPENING_BALANCE + sum(self.entries.values()):
             self.entries[order.name] = -order.cents
             if order.pays_fee:
@@ -247,6 +249,7 @@ class Trader(OrderTaker, kind="trader"):
                 self._services.audit.paid_fee(order, self)
             if order.pause_ms:
                 await ctx.sleep(order.pause_ms / 1000)
+            self._services.audit.calls_payee(order, self)
             await ctx.call(order.payee, Credit(order), timeout=self._services.plan.call_seconds)
             self._services.reach(order, "paid")
         self.finished[order.name] = True

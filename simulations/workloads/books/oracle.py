@@ -8,7 +8,8 @@ lack a payment for two reasons, both known from the plan. In each case a dead le
 
 A handler must also never get `NotDone` for an order that has paid.
 
-No credit may pass a transfer that has paid its fee, and a dropped refund must be named.
+No credit may pass a transfer that has paid its fee, and a dropped refund must be named. With ``order="agent"``, only
+a credit may pass a transfer that has called, since nothing else breaks a cycle.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class Audit:
         self._is_reported = False
         self._fees: dict[str, tuple[str, object, int]] = {}
         """For each account, the latest order that has paid a fee, with the agent's object and the incarnation."""
+        self._calls: dict[str, tuple[str, object]] = {}
+        """For each account, the latest transfer that has called its payee, with the agent's object."""
         self.is_drop_reported = False
 
     def note(self, text: str) -> None:
@@ -69,6 +72,18 @@ class Audit:
     def paid_fee(self, order: Order, account: object) -> None:
         """Record that a transfer's handler is past its fee."""
         self._fees[order.agent] = order.name, account, self._incarnation()
+
+    def calls_payee(self, order: Order, account: object) -> None:
+        """Record that a transfer's handler has come to its call."""
+        self._calls[order.agent] = order.name, account
+
+    def begins_in_order(self, order: Order, account: object, finished: Container[str]) -> None:
+        """Check a transfer of an account with ``order="agent"``. After a rollback, a turn may be set aside."""
+        if order.agent not in self._calls or self._cluster.placements.begun:
+            return
+        name, caller = self._calls[order.agent]
+        if caller is account and name != order.name and name not in finished:
+            self.violations.append(f"{order.name} passes {name}, although that breaks no cycle")
 
     def credited(self, order: Order, account: object, booked: Container[str]) -> None:
         """Check the state on which a credit runs. After a restart, the rules for undone payments apply instead."""

@@ -68,6 +68,7 @@ class Order:
     was_reverted: bool = False
     """Whether the old release has run since then."""
     releases_seen: set[int] = field(default_factory=set)
+    questions_listed: set[str] = field(default_factory=set)
     needs_decision: bool = False
     """Whether it has rightly stopped in a way that neither release may get past."""
     changed_branch: bool = False
@@ -182,8 +183,8 @@ class Buyer(Agent, kind="buyer"):
             rest = actions[actions.index(Commit()) + 1 :]
             if not forgets_commit:
                 actions = rest
-            elif self._has_paid_in_step(rest):
-                # This read declares a loop. Only the record of the later payment still shows the repetition.
+            elif self._has_record_among(rest):
+                # This read declares a loop. Only the record of what came next still shows the repetition.
                 _ = ctx.committed
         receipts: dict[Pay, str] = {}
         try:
@@ -197,7 +198,10 @@ class Buyer(Agent, kind="buyer"):
             self._bank.check_receipt(payment, receipt)
         self.status = "done"
 
-    def _has_paid_in_step(self, actions: tuple[Action, ...]) -> bool:
+    def _has_record_among(self, actions: tuple[Action, ...]) -> bool:
+        """Whether one of these is a question that was listed, or a step that has paid."""
+        if any(isinstance(action, Wait) and action.question in self._order.questions_listed for action in actions):
+            return True
         steps = (action for action in actions if isinstance(action, Pay) and action.spelling != "call")
         return any(step.payee in self._bank.book for step in steps)
 

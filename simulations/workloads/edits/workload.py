@@ -196,6 +196,7 @@ class Edits(WorkloadWithoutTotal):
                 if process.member:
                     await self._place_order(process)
                     for question in process.participant.questions():
+                        self._orders[question.agent.partition("/")[2]].questions_listed.add(question.question)
                         if process.cluster.healing or self._random.chance(1, 4):
                             await process.participant.answer(question.token, value=True)
                     await self._retry_refused(process)
