@@ -6,7 +6,7 @@ one that began on this code. The script is a part of the replay history, and the
 Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` step has no
       line, and ``ctx.patched`` keeps an open turn on its old lines.
-    * A step that an edit has declared ``repeatable`` still reaches the line that it had.
+    * A step that an edit has declared ``repeatable`` still reaches the line that it had, with the same arguments.
     * Tasks may start in any order, as over a set. So those that have asked for the same so far may swap their lanes.
     * A faster replay may make a call that its first run has not made before a timeout expired. Such an *early* call
       waits for that expiry, and counts only if it survives it.
@@ -40,6 +40,7 @@ from participant.effects.entries import Kind
 if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayEvent
     from participant.agents.replay.unreached import Unreached
+    from participant.agents.steps.identity import Fingerprint
     from protocol.epochs.journal import Position
 
 TIMEOUT: Final = "asyncio.timeout"
@@ -278,10 +279,14 @@ class Script:
         # Otherwise the line may have been dropped, and only the number of calls can tell.
         return covers_expiry or calls_before >= expiry.begun
 
-    def has_line_of(self, line: Line, position: Position) -> bool:
-        """Whether the run has yet to reach a line for this request, with its record at this position."""
+    def has_line_of(self, line: Line, position: Position, arguments: Fingerprint) -> bool:
+        """Whether the run has yet to reach a line for this ``repeatable`` step, with its record at this position."""
         unreached = (recorded for lines in self._by_lane.values() for recorded in lines)
-        return any(recorded.position == position and _is_same(recorded, line) for recorded in unreached)
+        # The position is not enough: an added or moved step takes that of the next call of the same function.
+        return any(
+            recorded.position == position and _is_same(recorded, line) and _may_have_arguments(recorded, arguments)
+            for recorded in unreached
+        )
 
     def is_early(self, line: Line) -> bool:
         """Whether a call has been put off, and must be passed to `request` again before it starts."""
@@ -418,6 +423,13 @@ class Script:
 
 def _fits(recorded: Line, line: Line) -> bool:
     return _is_same(recorded, line) and recorded.draws == line.draws
+
+
+def _may_have_arguments(recorded: Line, arguments: Fingerprint) -> bool:
+    """Whether a line may have a ``repeatable`` step's arguments. Those are not searched for today's date."""
+    if recorded.values is None or recorded.values.variables is not None:
+        return True
+    return compare_values(recorded.values, arguments) is not Match.DIFFERENT
 
 
 def _is_same(recorded: Line, line: Line) -> bool:

@@ -88,8 +88,8 @@ class ExactReplay:
         if self._is_held:
             raise asyncio.CancelledError
 
-    def _report_if_recorded(self, request: Requested, position: Position) -> None:
-        if self.script is not None and self.script.has_line_of(request.line, position):
+    def _report_if_recorded(self, request: Requested, position: Position, arguments: Fingerprint) -> None:
+        if self.script is not None and self.script.has_line_of(request.line, position, arguments):
             self._report(request)
 
     def request_call(self, call: Call) -> None:
@@ -105,7 +105,7 @@ class ExactReplay:
         elif isinstance(call, StepCall) and (self.script is None or self.script.lines_left):
             # Earlier code may not have declared it repeatable. That declaration is the remedy for many stops.
             request = self._new_request(Sort.STEP, step_name(call.name), values)
-            self._once_loaded(partial(self._report_if_recorded, request, call.position))
+            self._once_loaded(partial(self._report_if_recorded, request, call.position, call.identity.arguments))
 
     def in_order(self, line: Line, operation: Operation, work: Work) -> Work:
         """Return the work of a request. If that is new, it first waits until the run has reached all lines."""

@@ -192,6 +192,35 @@ async def test_a_repeatable_step_does_not_take_the_place_of_a_later_side_effect(
         assert await reply(shop) == "yes"
 
 
+async def look_up(topic: str) -> str:
+    return topic
+
+
+def looks_up(*options_by_topic):
+    async def order(ctx):
+        topics = [await ctx.step(look_up, topic, **options) for topic, options in options_by_topic]
+        return f"{await ctx.ask('Wrap it?', answer=str)} to {topics[-1]}"
+
+    return order
+
+
+@pytest.mark.parametrize(
+    "edited",
+    [
+        looks_up(("rates", {"repeatable": True})),
+        looks_up(("stock", {"repeatable": True}), ("rates", {"idempotent": True})),
+    ],
+    ids=["declared", "added before it"],
+)
+async def test_a_repeatable_step_reaches_only_a_line_with_its_arguments(deployed, edited):
+    async with deployed(looks_up(("rates", {"idempotent": True}))) as shop:
+        await until(shop.questions)
+    async with deployed(edited) as shop:
+        (question,) = await until(shop.questions)
+        await shop.answer(question.token, "yes")
+        assert await reply(shop) == "yes to rates"
+
+
 async def nested(ctx):
     async def outer():
         await current().step(unreachable)
