@@ -111,6 +111,7 @@ def _pay(ctx: Context, order: Order, number: int, run: int) -> Awaitable[str]:
             return ctx.step(lambda: pay(number, trace_id), name="traced", resolve=resolve)
         case "rotated-key":
             key = f"key-{run}"
-            return ctx.step(lambda payment: pay(payment, key), number, name="signed", resolve=resolve)
+            # mypy cannot infer a lambda's parameter beside a step's options.
+            return ctx.step(lambda payment: pay(payment, key), number, name="signed", resolve=resolve)  # type: ignore[misc, arg-type]
         case _:
             return ctx.step(pay, number, resolve=resolve)
