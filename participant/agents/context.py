@@ -1147,9 +1147,7 @@ class Context(WorkflowHints):
 
     def waives(self, check: checks.Check, mistake: str) -> bool:
         """Internal: whether this mistake gives only a warning, because an earlier release has begun the turn."""
-        from participant.legacy.waivers import waives
-
-        return waives(self, check, mistake)
+        return self.host.waives(self, check, mistake)
 
     def fail_turn(self, mistake: str) -> StrictError:
         """Internal: make sure that this context's turn does not commit, and return its error."""

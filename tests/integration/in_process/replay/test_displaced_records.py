@@ -10,11 +10,19 @@ from pydantic import BaseModel, Field
 
 from cleancut import Agent, Context, DidNotHappen, Say, handler
 from cleancut.testing import Cluster
+from tests.support.old_turns import without_scripts
 from tests.support.redeployed import BOOK, Payment, redeployed
 from tests.support.waiting import until
 
 ANN = str(uuid.uuid4())
 BOB = str(uuid.uuid4())
+
+
+@pytest.fixture(autouse=True)
+def _tolerant_rules():
+    """A script would hold these turns before the matcher sees their calls."""
+    with without_scripts():
+        yield
 
 
 class Invoice(BaseModel):
@@ -125,11 +133,17 @@ async def test_an_interrupted_payment_is_not_repeated_after_a_similar_call_has_r
     assert [*Bank.book.values()] == [ANN]
 
 
-async def test_a_similar_call_that_runs_in_place_of_an_interrupted_one_gets_its_own_record(cluster):
+@pytest.mark.parametrize("payees", [[BOB], [BOB, ANN]], ids=["in its place", "before it"])
+async def test_a_payment_to_another_uuid_does_not_take_the_record_of_an_interrupted_one(cluster, payees):
     await start(cluster, by_uuid(ANN), hangs="before")
-    assert await rerun(cluster, by_uuid(BOB)) == [BOB]
-    assert await rerun(cluster, by_uuid(ANN), by_uuid(BOB)) is None
-    assert [*Bank.book.values()] == [BOB]
+    assert await rerun(cluster, *map(by_uuid, payees)) is None
+    assert not Bank.book
+
+    Clerk.actions = (by_uuid(ANN),)
+    cluster.participant_of("clerk/main")._running().scheduler.resume("clerk/main")
+    await cluster.idle()
+    assert cluster.questions()[-1].question == {"receipts": [ANN]}
+    assert [*Bank.book.values()] == [ANN]
 
 
 async def test_an_epoch_with_a_call_that_never_started_does_not_hide_the_one_that_did(cluster):
@@ -139,12 +153,6 @@ async def test_an_epoch_with_a_call_that_never_started_does_not_hide_the_one_tha
     for payment in (by_invoice("bob"), in_task(by_invoice("bob"))):
         assert await rerun(cluster, by_argument("deposit"), payment) == ["deposit", "bob"]
     assert [*Bank.book.values()] == ["deposit", "bob"]
-
-
-async def test_an_interrupted_payment_that_did_not_happen_is_made_after_a_similar_one(cluster):
-    await start(cluster, by_uuid(ANN), hangs="before")
-    assert await rerun(cluster, by_uuid(BOB), by_uuid(ANN)) == [BOB, ANN]
-    assert [*Bank.book.values()] == [BOB, ANN]
 
 
 @pytest.mark.parametrize("durability", ["epoch", "turn"])

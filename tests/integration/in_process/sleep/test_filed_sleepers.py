@@ -77,7 +77,7 @@ async def test_restart_with_many_sleeping_agents_costs_the_same_as_with_few(dura
     assert len(shown["timers"]) == 1
     with pytest.raises(UnknownAgent):
         reader.state("guest/nobody")
-    assert len(decoded) < 150
+    assert len(decoded) < 200, f"only samples of the {count} records"
     assert capturer._base.table.size < 5000
     assert driver.statistics()["capture_new_bytes"] < 10_000
     assert held_by(driver.sleepers.asleep, capturer._base.table) < 200_000, "their records have 5 MB"

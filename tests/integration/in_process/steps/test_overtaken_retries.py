@@ -100,7 +100,7 @@ async def test_a_retry_is_refused_if_its_position_was_overwritten(tmp_path, fiel
         assert "".join(PAID) == "ab" + later
         (letter,) = cluster.dead_letters
         assert f"have changed {field} since" in letter.reason
-        assert letter.reason.endswith("retry once more")
+        assert letter.reason.endswith("retry once more [check: overtaken-retry]")
 
 
 @pytest.mark.parametrize(
