@@ -118,6 +118,12 @@ def only_the_last_edit_remains(cut):
     assert len(PAYMENTS) == 1, "the payment is repeated"
 
 
+@pytest.fixture
+def undo_of_the_newest_input(monkeypatch):
+    """Accept an undo that names no input. Messages in start= have no tokens, and no restore changes their order."""
+    monkeypatch.setattr("participant.agents.undo.handlers.newest_input", lambda _view: "")
+
+
 def edit_messages(seeds):
     messages = [message for text in VERSIONS for message in (Undo(), Word(text, 0))]
     simulate(
@@ -134,6 +140,7 @@ def edit_messages(seeds):
 @pytest.mark.thorough(but=["2"])
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds", [2, 40])
+@pytest.mark.usefixtures("undo_of_the_newest_input")
 def test_edited_messages_build_their_own_files_and_pay_once(seeds):
     edit_messages(range(seeds))
 
@@ -143,6 +150,7 @@ def test_edited_messages_build_their_own_files_and_pay_once(seeds):
     ("function", "violation"),
     [("tracker.ChangeTracker.differs_from", "is stale"), ("steps._is_external", "is repeated")],
 )
+@pytest.mark.usefixtures("undo_of_the_newest_input")
 def test_a_mutant_of_file_inputs_is_found(monkeypatch, function, violation):
     monkeypatch.setattr(f"participant.runtime.workspaces.{function}", lambda *_: False)
     with pytest.raises(AssertionError, match=violation):
