@@ -19,4 +19,4 @@ def test_each_shape_of_saga_keeps_its_promise_under_faults():
     compensating = (*COMPENSATING_SHAPES, *CANCELLING_SHAPES, *GIVING_UP_SHAPES, *BLOCK_SHAPES, "race")
     compensated = {f"sagas.{shape}_compensated" for shape in compensating}
     kept = {f"sagas.{shape}_kept" for shape in (*RETRIED_SHAPES, *RACING_SHAPES, *BLOCK_SHAPES)}
-    run_until_reached("sagas", {"sagas.final_error", *compensated, *kept}, seeds=range(60))
+    run_until_reached("sagas", {"sagas.final_error", *compensated, *kept}, seeds=range(200))
