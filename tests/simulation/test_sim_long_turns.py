@@ -43,6 +43,7 @@ class Looper(Agent, kind="looper"):
 
     @handler
     async def on_go(self, ctx: Context, go: Go) -> None:
+        _ = ctx.committed  # declares that the state holds the position of the loop
         while len(self.found) < 4:
             number = len(self.found)
             self.found.append(
