@@ -79,9 +79,7 @@ def test_batches_are_paused_cancelled_retried_and_approved_within_the_quota(open
     def published():
         return sorted(file.read_text() for file in tmp_path.glob("published/*"))
 
-    link = (
-        start(*COMMAND, "dev", "service:agents", "--dir=data", "--port=0", "--no-open").readline().strip()
-    )
+    link = start(*COMMAND, "dev", "service:agents", "--dir=data", "--port=0", "--no-open").readline().strip()
     north = start(sys.executable, EXAMPLE / "submit.py", "north", "1", str(DOCUMENTS))
     with open_tab(link) as tab:
         tab.shows("operator")

@@ -60,6 +60,8 @@ class Hotel(Agent, kind="hotel"):
 
 async def people(host):
     while True:
+        if held := await host.client.blocked_turns(cause="held"):
+            await host.client.accept_code(held)
         for turn in host.parked:
             await host.settle(turn.token, Happened() if turn.cause == "in-doubt" else TakeRecorded())
         if host.questions():

@@ -1,6 +1,7 @@
 """`ctx.commit()`: a turn ends, and the next one begins for the same message."""
 
 import asyncio
+import contextlib
 import logging
 
 import pytest
@@ -145,8 +146,9 @@ async def test_a_loop_continues_from_its_last_commit_and_does_everything_once(tm
 async def test_a_step_cannot_be_awaited_across_a_commit(tmp_path):
     async def body(_agent, ctx):
         early = ctx.step(pay, "early")
-        await ctx.commit()
-        await early
+        with contextlib.closing(early):  # or Python warns of it in whichever test collects the error
+            await ctx.commit()
+            await early
 
     assert "ctx.step(pay, ...) was never awaited" in await failure_of(body, tmp_path)
     assert World.done == []

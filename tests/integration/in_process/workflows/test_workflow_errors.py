@@ -329,8 +329,9 @@ async def test_only_what_is_never_awaited_is_reported(caplog):
         later = attempt(ctx, "later")
         attempt(ctx, "closed").close()
         asyncio.ensure_future(attempt(ctx, "cancelled")).cancel()
-        await asyncio.gather(attempt(ctx, "gathered"), ctx.sleep(0))
-        await later
+        with contextlib.closing(later):  # or Python warns of it in whichever test collects the error
+            await asyncio.gather(attempt(ctx, "gathered"), ctx.sleep(0))
+            await later
         await ctx.receive(Note)
 
     async with shop(body):
