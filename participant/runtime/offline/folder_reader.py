@@ -389,19 +389,26 @@ def _read(participant: Logs, part: PartName, read: Callable[[_Records | RowRecor
     if isinstance(participant, StoredRows):
         return read(RowRecords(participant, part))
     attempt = 1
+    last_reason = ""
     folder = participant / LOG_NAME
     while True:
         files = _files_in(folder)
         try:
             return read(_Records(participant, part))
         except CorruptLog as error:
-            if attempt == TRIES or (attempt > 1 and files == _files_in(folder)):
+            if attempt == TRIES or (_has_recurred(error, last_reason) and files == _files_in(folder)):
                 raise ObjectCorrupt("get", error.key, error.reason) from None
+            last_reason = error.reason
         except OSError as error:
             # Old logs may be deleted meanwhile, because they were taken over.
             if attempt == TRIES or not isinstance(error, FileNotFoundError):
                 raise store_error("get", str(participant), error) from error
         attempt += 1
+
+
+def _has_recurred(error: CorruptLog, last_reason: str) -> bool:
+    """Real damage gives the same error again. Listings alone may miss a replaced segment, since inodes are reused."""
+    return error.reason == last_reason
 
 
 def _files_in(folder: Path) -> dict[str, int]:

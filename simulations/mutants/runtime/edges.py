@@ -50,6 +50,7 @@ def names_tell_changes(patcher: Patcher) -> None:
     from participant.runtime.offline import folder_reader
 
     patcher.method(folder_reader, "_files_in", lambda files_in: lambda folder: sorted(files_in(folder)))
+    patcher.method(folder_reader, "_has_recurred", lambda _: lambda error, last_reason: bool(last_reason))
 
 
 @mutant("any-key-opens", caught_by="P13", **setups.SEALED)
