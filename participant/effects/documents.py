@@ -10,7 +10,7 @@ from participant.effects.entries import LEFT_OVER, Entry, Kind, State, shown_cal
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
-from protocol.epochs.journal import result_for_display
+from protocol.epochs.journal import result_for_display, shown_state
 from protocol.errors import ObjectCorrupt
 from protocol.history.withheld import MARK, PLACEHOLDER, is_withheld
 from protocol.offline.reader import shown
@@ -93,7 +93,8 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "name": entry.name,  # of the step
         "ordinal": entry.ordinal,  # from 0, among steps of this name in one turn
         "message": entry.message_id.hex(),  # id of the message that the turn handles
-        "state": entry.state.value,  # claimed, done, failed or released
+        "state": shown_state(entry.state.value),  # claimed, done, failed or released
+        "outcome": entry.state.value,  # as state, but result-lost for a failed step that has happened
         # under-way, retrying, in-doubt, diverged, or claimed by another participant; "": it needs no decision
         "standing": stands,
         "arguments": entry.shown,  # as text
@@ -174,7 +175,8 @@ def shown_question(
         "input_token": input_token or None,  # of the input that it belongs to, while a turn waits
         "question": _shown(entry.payload),  # what it asks
         "answer_schema": schema,  # JSON Schema of an answer; null if that is not known
-        "state": entry.state.value,  # claimed, done or expired
+        "state": shown_state(entry.state.value),  # claimed, done or expired
+        "outcome": entry.state.value,  # as state, but withdrawn for an expired question that its turn has taken back
         "standing": OPEN if entry.state is State.CLAIMED else "",  # open, or ""
         "claimed_by": entry.participant,  # participant
         "claimed_at_ms": entry.claimed_at // NS_PER_MS,  # when it was asked

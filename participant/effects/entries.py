@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from blake3 import blake3
 
+from protocol.epochs import journal
 from protocol.limits import EFFECT_SHOWN_CHARS_MAX
 from protocol.outputs.output import FencingToken
 
@@ -30,8 +31,6 @@ if TYPE_CHECKING:
     from protocol.ids import ClusterIdentity
 
 TOKEN_BYTES: Final = 16
-DONE_BUT: Final = "it was done, and "
-"""Prefix of the stored failure reason of a step that took effect, but whose result was unsavable or is erased."""
 _IN_STEP: Final = "(in step "
 _ERASED_KEY: Final = "(erased key) "
 _TOKEN_AT: Final = -2 * TOKEN_BYTES - 1
@@ -40,8 +39,6 @@ PLACES_MAX: Final = 64
 """The most positions that one entry remembers. Each further one takes an epoch followed by a rollback."""
 LEFT_OVER: Final = b"left over:"
 """In `Entry.accepted`, lets a replay skip the step. If a digest follows, that new step takes over its result."""
-WITHDRAWN: Final = "withdrawn"
-"""The reason of a question that has expired because its turn asks another one, or was cancelled."""
 UNKNOWN_ARGUMENTS: Final = b"?"
 """In place of a digest: nothing of what a step was called with can be compared."""
 EXACT_OBJECTS: Final = b"="
@@ -68,13 +65,19 @@ class State(StrEnum):
     """The step has a result, or the question has an answer."""
     FAILED = "failed"
     """The step failed definitively."""
+    RESULT_LOST = journal.RESULT_LOST
+    """The step has happened, but its result could not be saved or is erased. It raises, and never runs again."""
     RELEASED = "released"
     """The step certainly did not happen, and may be claimed again."""
     EXPIRED = "expired"
     """A question that nobody answered in time."""
+    WITHDRAWN = journal.WITHDRAWN
+    """A question whose turn has ended, was cancelled, or asks another one."""
 
 
-_ENDS: Final = frozenset({State.DONE, State.FAILED, State.EXPIRED})
+UNANSWERED: Final = frozenset({State.EXPIRED, State.WITHDRAWN})
+_TOOK_EFFECT: Final = frozenset({State.DONE, State.RESULT_LOST})
+_ENDS: Final = _TOOK_EFFECT | UNANSWERED | {State.FAILED}
 
 
 class Place(msgspec.Struct, array_like=True, frozen=True):
@@ -136,7 +139,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     result: bytes = b""
     """The encoded result or answer."""
     reason: str = ""
-    """Why it failed, or what made it doubtful."""
+    """Why it failed or is doubtful, for people: it may be a user's own text. If it is done: `notes`."""
     ended_at: int = 0
     """Wall clock, nanoseconds."""
     settled: bool = False
@@ -159,6 +162,15 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """See `participant.agents.replay.history.Traits`; empty: they were not recorded."""
     origin: str = ""
     """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
+
+    def __post_init__(self) -> None:
+        if self.reason and not self.result:
+            self.state = State(journal.state_of_old_record(self.state, self.reason))
+
+    @property
+    def notes(self) -> str:
+        """See `FinishedStep.notes`."""
+        return self.reason if self.state is State.DONE else ""
 
     @property
     def blocking_gaps(self) -> list[str]:
@@ -209,7 +221,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def ended(self) -> bool:
-        """Whether it has a final outcome: done, failed or expired."""
+        """Whether it has a final outcome."""
         return self.state in _ENDS
 
 
@@ -237,8 +249,13 @@ def effect_token(
 
 
 def took_effect(step: Entry | FinishedStep) -> bool:
-    """Whether a step is known to have happened. Without a result it is stored as failed, but must not be repeated."""
-    return step.state == State.DONE or step.reason.startswith(DONE_BUT)
+    """Whether a step is known to have happened. It must not be repeated, even if its result is lost."""
+    return step.state in _TOOK_EFFECT
+
+
+def has_raised(step: Entry | FinishedStep) -> bool:
+    """Whether a step's outcome is an error. It may still have taken effect."""
+    return step.state in {State.FAILED, State.RESULT_LOST}
 
 
 def erased_key(key: bytes) -> bytes:

@@ -38,13 +38,13 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.effects.entries import (
+    UNANSWERED,
     UNKNOWN_ARGUMENTS,
     Kind,
     State,
     next_token,
     same_objects,
     step_around,
-    took_effect,
 )
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class StepRequest(NamedTuple):
 
     def rejects(self, entry: Entry) -> bool:
         """Whether an entry from another position is unsuitable, whatever its arguments."""
-        if self.is_retry and entry.state is State.FAILED and not took_effect(entry):
+        if self.is_retry and entry.state is State.FAILED:
             return True
         return self.is_other_function(entry) or self.is_late_answer(entry)
 
@@ -142,7 +142,7 @@ class _Unassigned:
         self.count_by_turn.update(_turn_ids(entry))
         for position_id in _position_ids(entry):
             self.by_position.setdefault(position_id, []).append(entry)
-        if not entry.key and entry.state is not State.EXPIRED:
+        if not entry.key and entry.state not in UNANSWERED:
             self.by_intent.setdefault((entry.kind, entry.name, entry.intent), {})[entry.token] = entry
             self._intents_by_digest = None
 

@@ -47,8 +47,10 @@ LOST_ENUM: Final = "returned an enum under Any in version "
 REUSED: Final = "result of the undone step "
 ANSWERED_BY: Final = "answered by "
 """Prefixes of the notes that a successful step or question stores in `reason`, one per line."""
-NO_EFFECT: Final = " (a regenerated reply calls it again)"
-"""Ends the `reason` of a step whose error says that nothing was done."""
+RESULT_LOST: Final = "result-lost"
+"""The state of a step that has happened, but whose result could not be saved or is erased."""
+WITHDRAWN: Final = "withdrawn"
+"""The state of a question whose turn has ended, was cancelled, or asks another one."""
 SENT_BYTES_MAX: Final = 4_096
 """The largest body that a journal keeps of a request. It stays in memory and in epochs until its sender's turn ends."""
 
@@ -64,11 +66,11 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     ordinal: int
     """From 0, among those of one kind and name in the turn, in order of calling."""
     state: str
-    """``done``, ``failed`` or ``expired``."""
+    """The outcome, as a value of `participant.effects.entries.State`."""
     result: bytes
     """msgpack of the result or answer."""
     reason: str
-    """Why it failed."""
+    """Why it failed, for people: it may be a user's own text. If it is done: `notes`."""
     intent: bytes
     """Digest of the declared arguments."""
     shown: str
@@ -86,10 +88,36 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     """For totals. A call or send has its message here (`encode_sent`), and the entry that a commit passes on has
     a `CommitTrace`. Release 0.7.0 drops it."""
 
+    def __post_init__(self) -> None:
+        if self.reason and not self.result:
+            msgspec.structs.force_setattr(self, "state", state_of_old_record(self.state, self.reason))
+
     @property
     def position(self) -> Position:
         """The entry's identity within its turn."""
         return self.kind, self.name, self.ordinal, self.key
+
+    @property
+    def notes(self) -> str:
+        """What is recorded beside a result (see `note_in`). A failure has no notes, whatever its text is."""
+        return self.reason if self.state == "done" else ""
+
+
+def state_of_old_record(state: str, reason: str) -> str:
+    """The state of a record without a result. Below data format 8, two states were stored only in the reason.
+
+    A user's error never gets here, because it is serialized as the record's result.
+    """
+    if state == "failed" and reason.startswith("it was done, and "):
+        return RESULT_LOST
+    if state == "expired" and reason == "withdrawn":
+        return WITHDRAWN
+    return state
+
+
+def shown_state(state: str) -> str:
+    """The ``state`` of a step or question in the API. Its ``outcome`` is the stored state, which says more."""
+    return {RESULT_LOST: "failed", WITHDRAWN: "expired"}.get(state, state)
 
 
 class CommitTrace(msgspec.Struct, array_like=True, frozen=True, gc=False):

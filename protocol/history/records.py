@@ -44,6 +44,9 @@ COMPENSATED: Final = "compensated"
 TAG: Final = 40
 """Distinct from all other turn log tags, so a `Turn` can be logged without a wrapper."""
 
+CALLED_AGAIN: Final = " (a regenerated reply calls it again)"
+"""Shown after the error of a step with `Step.no_effect`."""
+
 Links: TypeAlias = dict[int, tuple[int, int]]
 """Incarnation -> the incarnation and the epoch that it began from; (0, 0): from the start."""
 
@@ -72,6 +75,15 @@ class Step(msgspec.Struct, array_like=True, gc=False):
     """The error of the attempt before."""
     course: Course | None = None
     """None: it is a call, or this was not recorded."""
+    no_effect: bool | None = None
+    """Whether the function declares that this error means that nothing was done. None below data format 8."""
+
+    @property
+    def had_no_effect(self) -> bool:
+        """`no_effect`, also for an old record, which has it only at the end of its reason."""
+        if self.no_effect is None:
+            return self.state == "failed" and self.reason.endswith(CALLED_AGAIN)
+        return self.no_effect
 
     @property
     def in_doubt(self) -> bool:

@@ -14,7 +14,7 @@ from protocol.calls import ANSWER_TYPE, CALL, UNDO_FIELD, decode_answer
 from protocol.envelope import Envelope
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import IN_DOUBT, RECORDED, RESOLVED, SETTLED, Course
-from protocol.epochs.journal import ANSWERED_BY, USED, note_in
+from protocol.epochs.journal import ANSWERED_BY, USED, note_in, shown_state
 from protocol.errors import ObjectCorrupt
 from protocol.headers import labels_in
 from protocol.history import records
@@ -90,6 +90,9 @@ class Step(msgspec.Struct, kw_only=True):
     """``done``, ``failed``, ``expired``, ``cancelled`` (the turn stopped waiting), ``open`` (no outcome yet) or
     ``skipped`` (a question that only an earlier run of the turn has asked). A saga is ``compensating``,
     ``compensated`` or ``failed``."""
+    outcome: str = ""
+    """As ``state``, but ``result-lost`` for a failed step that has happened, and ``withdrawn`` for an expired question
+    that its turn has taken back."""
     how: str | None = None
     """[How the outcome was reached](docs/reference/history.md#how-an-end-came-about): ``ran``, ``recorded``,
     ``resolved``, ``settled``, ``in-doubt``, ``cancelled``, ``answered`` or ``expired``. Null if it is still running, is
@@ -483,6 +486,8 @@ def _tree(history: Sequence[records.Turn], line: records.Lineage) -> list[Turn]:
 
 
 def _step(step: records.Step, incarnation: int) -> Step:
+    outcome = step.state
+    step = msgspec.structs.replace(step, state=shown_state(outcome))
     notes, reason = (step.reason, "") if step.state == "done" and step.kind != CALL else ("", step.reason)
     used = note_in(notes, USED)
     course = None if step.course is None else step.course.seen_in(incarnation)
@@ -494,6 +499,7 @@ def _step(step: records.Step, incarnation: int) -> Step:
         name=step.name,
         ordinal=step.ordinal,
         state=step.state,
+        outcome=outcome,
         how=known.how or None,
         runs=(0 if known.how == RECORDED else known.runs) if counted else None,
         runs_exact=counted and (known.exact or known.how == RECORDED),

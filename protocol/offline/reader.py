@@ -39,7 +39,7 @@ from protocol.epochs.contents import (
 )
 from protocol.epochs.dead_letters import Letter
 from protocol.epochs.digests import snapshot_key
-from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, OpenQuestion
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, OpenQuestion, shown_state
 from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, IncomingCut, LocalSnapshot, Manifest
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import find, is_tombstone, record_in
@@ -501,7 +501,8 @@ def shown_step(step: FinishedStep) -> dict[str, Any]:
         "kind": step.kind,  # step, question or call
         "name": step.name,  # the step's name
         "ordinal": step.ordinal,  # from 0, among those of one kind and name in the turn
-        "state": step.state,  # done, failed or expired; open: a call without an answer
+        "state": shown_state(step.state),  # done, failed or expired; open: a call without an answer
+        "outcome": step.state,  # as state, but result-lost for a failed step that has happened
     }
     if step.kind == CALL:
         note = decode_note(step.result)

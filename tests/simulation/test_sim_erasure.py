@@ -32,7 +32,7 @@ def test_runs_reach_erased_steps_and_interrupt_erasures():
 
 def released(entry):
     entry = erased(entry)
-    return replace(entry, state=State.RELEASED, reason="") if entry.state is State.FAILED else entry
+    return replace(entry, state=State.RELEASED, reason="") if entry.state is State.RESULT_LOST else entry
 
 
 @pytest.mark.thorough

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from protocol.calls import CANCELLED, REJECTED
 from protocol.control.tasks import DeletedTimer, TaskEffect, TaskFailure
 from protocol.envelope import starts_task, task_of
+from protocol.epochs.journal import RESULT_LOST
 from protocol.history.records import COMMITTED, DROPPED
 
 if TYPE_CHECKING:
@@ -54,8 +55,9 @@ def effects_in(turns: Sequence[Turn]) -> list[TaskEffect]:
             if step.kind != "step" or (position in effects and effects[position].state == "done"):
                 continue
             has_started = step.course is None or step.course.runs > 0
-            if step.state == "done" or step.in_doubt or (has_started and step.state != "failed"):
-                state = "done" if step.state == "done" else "started"
+            took_effect = step.state in {"done", RESULT_LOST}
+            if took_effect or step.in_doubt or (has_started and step.state != "failed"):
+                state = "done" if took_effect else "started"
                 effects[position] = TaskEffect(agent, step.name, step.arguments[:_TEXT_CHARS_MAX], state)
         for identity, sink, _ in turn.outputs:
             effects[identity] = TaskEffect(agent, f"emit {sink}", "", "done")

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.steps.rules import QuestionExpired, StepFailed
-from participant.effects.entries import DONE_BUT, State, took_effect
+from participant.effects.entries import State, took_effect
 from protocol.calls import CALL
 from protocol.epochs.journal import EXCHANGES, REPLAY_HISTORY, ROUND
 
@@ -63,8 +63,9 @@ def blocks_startup(known: FinishedStep, call: StepCall) -> bool:
     failed = known.state == State.FAILED.value
     diverged = known.intent != call.intent and call.diverged == "refuse"
     if call.idempotent and not call.wants_token and not call.key:
-        return failed or diverged  # it does not deduplicate by step id, so a new id is safe
-    return failed and diverged and not known.reason.startswith(DONE_BUT)
+        # It does not deduplicate by step id, so a new id is safe.
+        return failed or diverged or known.state == State.RESULT_LOST
+    return failed and diverged
 
 
 def is_recorded_failure(error: BaseException) -> bool:

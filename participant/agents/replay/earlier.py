@@ -20,7 +20,7 @@ from participant.agents.replay.late_answers import is_late
 from participant.agents.steps.identity import Match, compare, decode_identity
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.nested import EarlierNestedCalls
-from participant.effects.entries import WITHDRAWN, Kind, State, plain_name, step_around, took_effect
+from participant.effects.entries import Kind, State, has_raised, plain_name, step_around, took_effect
 from protocol.calls import CALL, CANCELLED, CHILD, decode_note
 from protocol.epochs.journal import REPLAY_HISTORY, Position
 
@@ -94,7 +94,7 @@ def read_earlier(
         if not took_effect(entry):
             earlier.failed.add(position)
         # A failure is a final outcome too, unless a retry of the step has been requested since.
-        is_final = entry.ended and entry.reason != WITHDRAWN and not round_of(journal, position)
+        is_final = entry.ended and entry.state is not State.WITHDRAWN and not round_of(journal, position)
         if entry.state is State.DONE or is_final:
             finished.setdefault(position, entry.intent)
         if not entry.traits:
@@ -111,7 +111,7 @@ def read_earlier(
         if position not in known or (is_answer and _is_other_wording(record, known[position])):
             known[position] = record
             history.calls.append(record)
-        elif entry.kind is Kind.STEP and entry.state is not State.FAILED and _is_displaced(record, known[position]):
+        elif entry.kind is Kind.STEP and not has_raised(entry) and _is_displaced(record, known[position]):
             known[position] = _describing(record, known[position])
             history.calls.append(known[position])
     earlier.has_script = bool(history.lines or earlier.only_claimed)
@@ -168,7 +168,7 @@ def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> E
     summary.has_legacy_records = not all(record.identity for record in traits)
     summary.acts = {step_around(name) for name, repeatable in calls if not repeatable}
     summary.has_called = any(step.kind == CALL for step in journal) or any(
-        LAST_CALL in entry.reason for entry in entries
+        entry.notes.startswith(LAST_CALL) for entry in entries
     )
     return summary
 

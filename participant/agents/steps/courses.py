@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from participant.agents.replay.history import failed_calls_in
 from participant.agents.steps.rules import finished_of
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Kind, State, has_raised
 from protocol.epochs.course import ANSWERED, EXPIRED, IN_DOUBT, RAN, RECORDED, SETTLED, Course, course_in
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def at_end(seen: Course | None, entry: Entry, incarnation: int, *, own: bool) ->
         incarnation: The cluster's current incarnation.
         own: Whether the entry was created for this turn.
     """
-    stored = None if entry.state is State.FAILED else course_in(entry.reason)
+    stored = None if has_raised(entry) else course_in(entry.reason)
     if seen is not None and seen.claim == entry.claim_id and not entry.settled:
         return stored or replace(seen.final(), how=RAN)  # a failed entry's `reason` holds the error, not a course
     if seen is not None and entry.settled:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from participant.agents.replay.history import Page, decode_page, encode
 from participant.agents.steps.table import COPYING
-from participant.effects.entries import DONE_BUT, WITHDRAWN, Kind, State, erased_key, took_effect
+from participant.effects.entries import Kind, State, erased_key, took_effect
 
 if TYPE_CHECKING:
     from participant.effects.entries import Entry
@@ -33,9 +33,8 @@ def erased(entry: Entry) -> Entry:
         return replace(blank, result=_NONE)  # reveals nothing, so a replay can still succeed
     is_copy = entry.state is State.CLAIMED and entry.claim_id == COPYING
     if took_effect(entry) or is_copy:
-        # Unlike other failed steps, one with this prefix does not run again when its dead letter is retried.
-        return replace(blank, state=State.FAILED, reason=f"{DONE_BUT}its result was erased")
-    if entry.kind is Kind.QUESTION and entry.reason.startswith(WITHDRAWN):
-        return replace(blank, reason=WITHDRAWN)
+        return replace(blank, state=State.RESULT_LOST, reason="it was done, and its result was erased")
+    if entry.state is State.WITHDRAWN:
+        return replace(blank, reason=entry.reason)
     # A claim with a reason needs an operator's decision, so a reason must neither appear nor disappear.
     return replace(blank, reason=entry.reason and "the reason was erased")

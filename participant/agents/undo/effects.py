@@ -72,7 +72,7 @@ def effects_of(
         end = journal.get(call.position)
         if end is None and call.position not in unended:
             continue
-        if end is not None and (not took_effect(end) or REPORTS_FAILURE in end.reason.split("\n")):
+        if end is not None and (not took_effect(end) or REPORTS_FAILURE in end.notes.split("\n")):
             continue
         effect = effect_of(call, token_at(call.position, round_of(journal, call.position)))
         if effect.token in only_nested:
@@ -81,8 +81,8 @@ def effects_of(
             effect.started = unended[call.position]
         elif end.state == State.DONE:
             effect.done = True
-            effect.files = note_in(end.reason, WROTE)
-            effect.inputs = note_in(end.reason, GIVEN)
+            effect.files = note_in(end.notes, WROTE)
+            effect.inputs = note_in(end.notes, GIVEN)
             if len(end.result) <= bytes_max:
                 bytes_max -= len(end.result)
                 effect.result = end.result

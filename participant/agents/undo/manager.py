@@ -22,7 +22,7 @@ from participant.agents.undo.stack import UndoStack
 from participant.agents.undo.values import reverse_changes
 from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
-from protocol.epochs.journal import NO_EFFECT, ROUND
+from protocol.epochs.journal import ROUND
 from protocol.headers import RETRY_OF
 from protocol.ids import AgentId
 from protocol.limits import UNDO_RESULTS_BYTES_MAX
@@ -194,7 +194,7 @@ class UndoManager:
         for position, step in unended.items():
             if counted and step.course is not None:
                 started[position] = bool(step.course.token or step.course.runs or not step.course.exact)
-            if step.state == "failed" and step.reason.endswith(NO_EFFECT):
+            if step.had_no_effect:
                 del started[position]
         effects = effects_of(
             self._calls(message, steps, calls),

@@ -448,7 +448,7 @@ class StepHooks:
         site = self._folders.site
         step = self._step(context, call, token)
         recorded = self._recorded_places(context, call)
-        note = "" if result is None else note_in(result.reason, _SAVED)
+        note = "" if result is None else note_in(result.notes, _SAVED)
         may_repeat = call.repeatable and site.repeats and bool(note)
         # With a key, a turn that has committed may have made the step, and later ones may have changed its files.
         of_other_turn = bool(call.key) and result is not None and result.message_id != call.turn_id

@@ -20,7 +20,7 @@ from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
 from participant.effects.backend import MemoryEffects
-from participant.effects.entries import WITHDRAWN, Kind, plain_name, step_around
+from participant.effects.entries import Kind, State, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.calls.call_environment import CallEnvironment
@@ -250,7 +250,7 @@ class Rehearsal:
                     self._report.replayed_steps[step] = record.traits
 
     def _withdrawn_questions(self) -> set[str]:
-        return {token for token, entry in self._entries.items() if entry.reason == WITHDRAWN}
+        return {token for token, entry in self._entries.items() if entry.state is State.WITHDRAWN}
 
     def _report_reworded(self, withdrawn: set[str]) -> None:
         agents = {self._entries[token].assignments[-1].agent for token in withdrawn}

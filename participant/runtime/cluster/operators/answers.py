@@ -25,7 +25,7 @@ from participant.effects.documents import (
     shown_question,
     standing,
 )
-from participant.effects.entries import Kind, State, is_declined
+from participant.effects.entries import UNANSWERED, Kind, State, is_declined
 from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.failure_answers import answer_failures
 from participant.runtime.cluster.operators.live_agent import agent_now
@@ -459,7 +459,7 @@ class OperatorAnswers:
         value = _value(schema, command.answer, "answer")
         before = await steps.questions.answer(token, value, command.by, command.enums)
         if before is not None:
-            if before.state is State.EXPIRED:
+            if before.state in UNANSWERED:
                 raise Refused("expired", f"question {token} has expired; its turn continued without an answer")
             if before.result != encode_given(schema, value, "answer"):
                 raise Refused("answered-before", f"question {token} was already answered; the first answer stands")

@@ -13,14 +13,13 @@ from msgspec.structs import replace
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.rules import Parking, StepCall, finished_of
 from participant.agents.steps.spec import spec_of
-from participant.effects.entries import WITHDRAWN, Kind
+from participant.effects.entries import Kind, State
 from protocol.calls import CALL, CANCELLED
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.course import GIVEN_UP, IN_DOUBT, Course
-from protocol.epochs.journal import NO_EFFECT
 from protocol.errors import describe
-from protocol.history.records import COMPENSATED, SAGA, Step, left_out, merge_step, step_of
+from protocol.history.records import CALLED_AGAIN, COMPENSATED, SAGA, Step, left_out, merge_step, step_of
 from protocol.limits import REASON_CHARS_MAX
 from protocol.system.uptime import read_clocks
 
@@ -88,11 +87,13 @@ class FailureRecords:
         """Record the error of a step attempt or agent call. `again`: it is replayed, and probably recorded."""
         if call is not None and not (again and self._find_record(call)):
             reason = one_line(describe(error), REASON_CHARS_MAX)
+            no_effect = False
             if isinstance(call, StepCall) and not again:  # a replayed error has lost its causes
                 is_failure = spec_of(call.function).is_failure
-                if is_failure is not None and is_failure(error):
-                    reason = reason[: REASON_CHARS_MAX - len(NO_EFFECT)] + NO_EFFECT
-            self._record(call, "failed", 0 if again else read_clocks().wall, reason)
+                no_effect = is_failure is not None and bool(is_failure(error))
+            if no_effect:
+                reason = reason[: REASON_CHARS_MAX - len(CALLED_AGAIN)] + CALLED_AGAIN
+            self._record(call, "failed", 0 if again else read_clocks().wall, reason, no_effect=no_effect)
 
     def ended_late(self, call: Call, task: asyncio.Task[Known]) -> None:
         """Record the outcome of a step that finished after the handler stopped waiting for it."""
@@ -150,7 +151,7 @@ class FailureRecords:
         history = self._turn.sequencer.history
         records = {} if history is None else {**history.failed_calls}
         for entry in self._records.nested.entries:
-            if entry.ended and entry.reason != WITHDRAWN:
+            if entry.ended and entry.state is not State.WITHDRAWN:
                 outcome = finished_of(entry)
                 step = merge_step(records.get(outcome.position), step_of(outcome, {}))
                 if step.course is not None and step.in_doubt:
@@ -184,6 +185,8 @@ class FailureRecords:
         reason: str,
         result: bytes = b"",
         course: Course | None = None,
+        *,
+        no_effect: bool = False,
     ) -> None:
         """Store a record in the handler's replay history. A step's own history is discarded when the step finishes."""
         host = self._state.context.host
@@ -193,6 +196,7 @@ class FailureRecords:
             step.ended = at
             step.reason = reason
             step.result = result
+            step.no_effect = no_effect
             if course is not None:
                 step.course = replace(course, token=step.course.token if step.course else "")
             if state == CANCELLED and not isinstance(call, Envelope):

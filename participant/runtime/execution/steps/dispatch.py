@@ -51,7 +51,6 @@ from participant.agents.steps.table import (
 )
 from participant.agents.steps.unknown_outcomes import ends_attempt
 from participant.effects.entries import (
-    DONE_BUT,
     Kind,
     State,
     effect_token,
@@ -390,7 +389,7 @@ class Dispatcher:
                 # It was done at another participant. A decision about it needs an entry here.
                 fields = {name: getattr(outcome, name) for name in ("name", "ordinal", "key", "intent", "shown")}
                 template = self._ledger.new_entry(host.id, context, call, token)
-                if outcome.state == State.FAILED:
+                if outcome.state == State.RESULT_LOST:
                     template.reason = outcome.reason
                 traits = msgspec.msgpack.encode(record.traits)
                 entry = await self._copy_result(
@@ -719,13 +718,13 @@ class Dispatcher:
             await ledger.ask(lambda: ended(token, ledger.fence(), COPYING, State(outcome.state)))
 
     async def _copy_result(self, entry: Entry, result: bytes) -> Entry:
-        """Copy a known result into the ledger without running the step."""
+        """Copy a known result into the ledger without running the step. An empty `result` is a lost one."""
         ledger = self._ledger
         entry = msgspec.structs.replace(entry, claim_id=COPYING, result=result)
         response = await ledger.ask(lambda: ledger.backend.claim(entry, ledger.fence()))
         if isinstance(response, Claimed):
             end = partial(ledger.backend.end, result=result, reason=entry.reason)
-            state = State.FAILED if entry.reason.startswith(DONE_BUT) else State.DONE
+            state = State.DONE if result else State.RESULT_LOST
             response = await ledger.ask(lambda: end(entry.token, ledger.fence(), entry.claim_id, state))
         return response.entry
 
@@ -861,10 +860,11 @@ class Dispatcher:
         if facts is not None and outcome is facts.alike and not state.context.closed:
             host.journals[state.context.turn_id].pop(outcome.position, None)  # it has another position from now on
         self._add_to_journal(state, outcome)
-        if CHANGED_STATE in outcome.reason and isinstance(call, StepCall):
-            refuse_lost_change(state.context, call, outcome.reason)
-        if LOST_ENUM in outcome.reason and isinstance(call, StepCall):
-            refuse_lost_enum(state.context, call, outcome.reason)
+        if outcome.reason and isinstance(call, StepCall):
+            if CHANGED_STATE in outcome.notes:
+                refuse_lost_change(state.context, call, outcome.notes)
+            if LOST_ENUM in outcome.notes:
+                refuse_lost_enum(state.context, call, outcome.notes)
         result = outcome_of(outcome, call.result, host.id)
         return call.codec.decode(result) if isinstance(call, StepCall) and call.codec is not None else result
 

@@ -202,9 +202,9 @@ def _replays_error(context: Context, entry: Entry) -> bool:
 
 def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
     """Whether a rollback undid a finished step's agent calls. `taken_over` means a rolled-back turn ran the step."""
-    if finished.state != State.DONE or not finished.reason.startswith(LAST_CALL):
+    if not finished.notes.startswith(LAST_CALL):
         return False
-    last = run_of(context).last_request_id = bytes.fromhex(note_in(finished.reason, LAST_CALL))
+    last = run_of(context).last_request_id = bytes.fromhex(note_in(finished.notes, LAST_CALL))
     journal = context.host.journals.get(context.turn_id, {})
     if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
         return False

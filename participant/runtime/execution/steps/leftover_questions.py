@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.replay.history import decode_traits
 from participant.agents.steps.rules import TurnEnd
-from participant.effects.entries import WITHDRAWN, Kind, State, reworded_token
+from participant.effects.entries import Kind, State, reworded_token
 from participant.runtime.execution.steps.skipped_questions import TurnRecords
 from protocol.errors import ABOUT_PROGRAM
 
@@ -210,7 +210,7 @@ class LeftoverQuestions:
     async def _open_wording(self, token: str, turn_id: bytes, *, keeps_key: bool) -> str | None:
         """Return the id of a question's last wording, if that is open and this turn's to end."""
         while (entry := await self._ledger.ask(partial(self._ledger.backend.entry, token))) is not None:
-            if entry.reason != WITHDRAWN:
+            if entry.state is not State.WITHDRAWN:
                 is_own = not keeps_key if entry.key else entry.assignments[-1].message_id == turn_id
                 return token if is_own and not entry.ended else None
             token = reworded_token(token)

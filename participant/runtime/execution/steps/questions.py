@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from participant.agents.hosting.host import WaitingQuestion
 from participant.agents.replay.late_answers import is_late, mark_late
 from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
-from participant.effects.entries import WITHDRAWN, Kind, State, intent_digest, reworded_token
+from participant.effects.entries import Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.execution.replay.patches import note_question
 from participant.runtime.execution.replay.run import run_of
@@ -207,7 +207,7 @@ class Questions:
         response = await self._ledger.ask(
             lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.DONE, result=data, reason=note)
         )
-        if response.entry.reason == WITHDRAWN:
+        if response.entry.state is State.WITHDRAWN:
             reason = "its turn has ended or was cancelled, or now asks a different question, which has a new token"
             raise Refused("no-question", f"question {token} was withdrawn: {reason}")
         self.ended(response.entry)
@@ -286,7 +286,7 @@ class Questions:
                 call.traits = replace(call.traits, code_version=run.records.code_version_of(call))
                 mark_late(run.history, token, call)
                 run.records.matcher.forget_lent(call.position)
-            if finished.reason != WITHDRAWN and not is_late(run.history, token):
+            if finished.state is not State.WITHDRAWN and not is_late(run.history, token):
                 return finished
             _unlist(host, token)
             token = reworded_token(token)
@@ -330,7 +330,9 @@ class Questions:
             if not known.ended and known.payload != call.question and alone:
                 # With another text it is another question. An answer counts only for what the person saw.
                 ended = await self._ledger.ask(
-                    lambda: self._ledger.backend.end(token, self._ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                    lambda: self._ledger.backend.end(
+                        token, self._ledger.fence(), b"", State.WITHDRAWN, reason="withdrawn"
+                    )
                 )
                 known = ended.entry
             self.interrupted.discard(token)
@@ -461,7 +463,7 @@ class Questions:
         self.interrupted.discard(token)
         with suppress(Refused):  # it was not asked yet
             ended = await ledger.ask(
-                lambda: ledger.backend.end(token, ledger.fence(), b"", State.EXPIRED, reason=WITHDRAWN)
+                lambda: ledger.backend.end(token, ledger.fence(), b"", State.WITHDRAWN, reason="withdrawn")
             )
             await self.dormant_entries.release(ended.entry)
             return ended.entry

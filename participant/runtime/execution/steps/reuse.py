@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from participant.agents.hosting.host import files_of
 from participant.agents.steps.table import Reuse
-from participant.effects.entries import DONE_BUT, State, plain_name
+from participant.effects.entries import State, plain_name
 from protocol.epochs.journal import GIVEN, REUSED, WROTE, note_in
 
 if TYPE_CHECKING:
@@ -41,12 +41,12 @@ async def take_undone(
         entry = await ledger.ask(lambda: ledger.backend.entry(old.token))
         if entry is None and not old.started:
             return Reuse()
-        if entry is not None and entry.state is not State.CLAIMED and not entry.reason.startswith(DONE_BUT):
+        if entry is not None and entry.state not in {State.CLAIMED, State.RESULT_LOST}:
             if entry.state is not State.DONE:
                 return Reuse()
             result = entry.result
-            files = note_in(entry.reason, WROTE)
-            inputs = note_in(entry.reason, GIVEN)
+            files = note_in(entry.notes, WROTE)
+            inputs = note_in(entry.notes, GIVEN)
 
     if context.host.files is not None:
         inputs = inputs or files_of(context).unrecorded_inputs.get(old.token, "")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from participant.agents.hosting.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
-from participant.effects.entries import LEFT_OVER, State, declined, plain_name
+from participant.effects.entries import LEFT_OVER, UNANSWERED, State, declined, plain_name
 from participant.effects.ledger import Claimed
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused
@@ -107,7 +107,7 @@ async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
     before = await steps.questions.answer(token, value, PROGRAM)
     if before is None:
         return AnswerResult.TAKEN
-    return AnswerResult.LATE if before.state is State.EXPIRED else AnswerResult.DUPLICATE
+    return AnswerResult.LATE if before.state in UNANSWERED else AnswerResult.DUPLICATE
 
 
 async def settle(

@@ -16,7 +16,7 @@ import msgspec
 from participant.agents.replay.history import decode_page
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import PLAIN
-from participant.effects.entries import WITHDRAWN, Kind, shown_arguments, step_around
+from participant.effects.entries import Kind, State, shown_arguments, step_around
 from participant.runtime.execution.replay.run import existing_run, run_of
 from protocol.epochs.journal import REPLAY_HISTORY
 from protocol.history.records import SKIPPED, Step, step_of
@@ -41,7 +41,7 @@ class TurnRecords:
         self._turn_id = turn_id
         self.journal = journal
         # Of several wordings of a question, the one that is not withdrawn comes last, and so counts.
-        in_order = sorted(entries, key=lambda entry: entry.reason != WITHDRAWN)
+        in_order = sorted(entries, key=lambda entry: entry.state is not State.WITHDRAWN)
         self.entries = {(entry.kind.value, entry.name, entry.ordinal, entry.key): entry for entry in in_order}
 
     def positions(self) -> list[Position]:

@@ -319,7 +319,9 @@ def _row(entry: Entry, lasts: RetentionClass) -> tuple[Any, ...]:
     data = compressed(msgspec.msgpack.encode(entry))
     agent = entry.assignments[-1].agent
     is_step = entry.kind is Kind.STEP and entry.state is not State.RELEASED
-    call = _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED} else None
+    call = (
+        _call(agent, entry) if not entry.key and entry.state in {State.DONE, State.FAILED, State.RESULT_LOST} else None
+    )
     return (
         entry.token,
         zlib.crc32(entry.token.encode()),

@@ -35,7 +35,7 @@ import msgspec
 from participant.effects.backend import BaseEffects, applied, by_time
 from participant.effects.coverage import SHARED, covered_by_shared
 from participant.effects.documents import cursor
-from participant.effects.entries import DONE_BUT, Entry, Kind, Place, State
+from participant.effects.entries import Entry, Kind, Place, State
 from participant.effects.ledger import Claimed, Known
 from participant.runtime.persistence.ledgers import redis_history
 from participant.runtime.persistence.ledgers.redis_client import RedisClient
@@ -155,7 +155,10 @@ local function field(name) return redis.call('HGET', key, name) or '' end
 local function places() return #field('places') > 1 and field('places') or '' end  -- an empty list is one byte
 local function answer(what) return {what, redis.call('HGETALL', key)} end
 local before = field('state')
-if before ~= ARGV[7] or field('claim_id') ~= ARGV[8] or field('claimed_at') ~= ARGV[9] or places() ~= ARGV[10] then
+-- A reader maps the state of an old record (`state_of_old_record`), and then expects the mapped one.
+local stored_as = {['result-lost'] = 'failed', withdrawn = 'expired'}
+local same_state = before == ARGV[7] or before == stored_as[ARGV[7]]
+if not same_state or field('claim_id') ~= ARGV[8] or field('claimed_at') ~= ARGV[9] or places() ~= ARGV[10] then
   return answer('other')
 end
 if #ARGV == 10 then return answer('taken') end
@@ -312,6 +315,7 @@ class RedisEffects(BaseEffects):
                 if (
                     old is None
                     or what == "claim"
+                    or name == "state"  # it may have been mapped from an old record
                     or value != getattr(old, name)
                     or (what, name) == ("place", "closed_after")
                 ):
@@ -325,8 +329,10 @@ class RedisEffects(BaseEffects):
     ) -> Claimed | Known:
         """See `EffectBackend.end`. After a lost answer it can be called again, and gives the same answer."""
         if len(result) > REDIS_RESULT_BYTES_MAX:
-            reason = f"{DONE_BUT}its result has {len(result)} bytes, and Redis keeps at most {REDIS_RESULT_BYTES_MAX}"
-            state = State.FAILED
+            reason = (
+                f"it was done, and its result has {len(result)} bytes, and Redis keeps at most {REDIS_RESULT_BYTES_MAX}"
+            )
+            state = State.RESULT_LOST
             result = b""
         answer = await super().end(token, fence, claim_id, state, result=result, reason=reason)
         entry = answer.entry

@@ -35,7 +35,8 @@ SELECT {{key}}, {_COLUMNS} FROM (
 _CLOSED: Final = "closed_after BETWEEN %(first)s AND %(last)s"
 _CHANGING: Final = ("version", "state", "agent", "moved", "claimed_at", "checksum", "data")
 _RANK: Final = (
-    "(CASE {0}.state WHEN 'released' THEN 0 WHEN 'done' THEN 2 WHEN 'failed' THEN 2 ELSE 1 END, {0}.claimed_at)"
+    "(CASE WHEN {0}.state = 'released' THEN 0 WHEN {0}.state IN ('done', 'failed', 'result-lost') THEN 2 ELSE 1 END, "
+    "{0}.claimed_at)"
 )
 _NEWER: Final = f"{_RANK.format('excluded')} > {_RANK.format('old')}"
 _ADD: Final = f"""

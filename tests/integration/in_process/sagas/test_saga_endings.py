@@ -48,6 +48,14 @@ async def test_a_failed_step_compensates_the_others_last_first(form, tmp_path, c
     assert "state does not show" not in caplog.text
 
 
+@pytest.mark.parametrize("text", ["it was done, and then reversed by the bank", "withdrawn"])
+async def test_a_refused_step_is_not_compensated_whatever_its_error_says(form, tmp_path, text):
+    agency.errors["book flight"] = StepFailed(text)
+    async with running(holiday, form, tmp_path) as trip:
+        await trip.cluster.advance(1)
+    assert agency.log == [*BOOKED, *UNDONE]
+
+
 async def test_the_programs_own_rejection_keeps_its_class(form, tmp_path):
     class TooDear(Rejected):
         pass

@@ -272,7 +272,7 @@ async def test_result_too_large_for_redis_fails_its_step_with_the_reason(tmp_pat
         await effects.open(FENCE)
         await effects.claim(entry(0), FENCE)
         ended = await effects.end(entry(0).token, FENCE, b"one", State.DONE, result=bytes(REDIS_RESULT_BYTES_MAX + 1))
-        assert ended.entry.state is State.FAILED
+        assert ended.entry.state is State.RESULT_LOST
         assert "Redis keeps at most" in ended.entry.reason
     finally:
         await effects.aclose()

@@ -143,3 +143,16 @@ async def test_an_erased_step_loses_its_result_and_stays_claimed_and_closed(effe
     assert stored.result == b""
     assert stored.shown == "(erased)"
     assert stored.closed_after == 7
+
+
+async def test_an_old_record_whose_state_is_mapped_can_be_changed(reopen, client):
+    effects = await reopen()
+    await effects.open(FENCE)
+    token = entry().token
+    await effects.claim(entry(), FENCE)
+    await effects.end(token, FENCE, b"one", State.RESULT_LOST, reason="it was done, and its result is too large")
+    client.hset(effects._keys[4] + token, "state", "failed")  # as release 0.8.0 has stored it
+    assert (await effects.entry(token)).state is State.RESULT_LOST
+    await effects.redact([token], erased, FENCE)
+    after = await effects.entry(token)
+    assert (after.state, after.shown) == (State.RESULT_LOST, "(erased)")

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from participant.effects.entries import DONE_BUT, PLACES_MAX, UNKNOWN_ARGUMENTS, Entry, Kind, Place, State
+from participant.effects.entries import PLACES_MAX, UNKNOWN_ARGUMENTS, Entry, Kind, Place, State
 from participant.effects.recovery_history import RecoveryHistory
 from participant.effects.undone import Assignment, StepRequest, UndoneEffects
 from protocol.restore.ancestry import Ancestry
@@ -152,7 +152,7 @@ def test_unrestorable_positions_are_forgotten():
     assert len({place.after for place in entry.places}) == PLACES_MAX
 
 
-@pytest.mark.parametrize(("reason", "token"), [("declined", "new"), (f"{DONE_BUT}its result cannot be saved", "t1")])
-def test_a_retry_takes_an_undone_failure_only_if_that_step_took_effect(reason, token):
-    left = undone(done("t1", "m1", state=State.FAILED, reason=reason), over=("m1",))
+@pytest.mark.parametrize(("state", "token"), [(State.FAILED, "new"), (State.RESULT_LOST, "t1")])
+def test_a_retry_takes_an_undone_failure_only_if_that_step_took_effect(state, token):
+    left = undone(done("t1", "m1", state=state), over=("m1",))
     assert left.find(wanted("new", is_retry=True), known=False).token == token
