@@ -86,6 +86,13 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """Produced by a read-only handler, outside any turn."""
     retryable: bool = False
     """The same token may retry this rejection (`participant.agents.calls.retry_point`)."""
+    changed: bool | None = None
+    """For a calling agent: whether the request has changed anything. None: it has if there is a value."""
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the request has changed anything so far (`participant.agents.calls.changes`)."""
+        return bool(self.value) and not self.read if self.changed is None else self.changed
 
 
 class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):

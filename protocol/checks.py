@@ -23,6 +23,7 @@ class Action(enum.Enum):
     REFUSES_START = "refuses the start"
     REFUSES_REQUEST = "refuses the request"
     FAILS_TURN = "fails the turn"
+    STOPS_AGENT = "stops the agent"
     ALERTS = "warns once, with an alert"
     WARNS = "warns once"
 
@@ -229,13 +230,27 @@ DROPPED_STEP: Final = Check(
     finds="A step, call or question is [never awaited](steps.md#a-missing-await), or a workflow's wait or start.",
     remedy="Add `await`. To discard it, call its `close()`.",
 )
-DROPPED_COMPENSATION: Final = Check(
-    "dropped-compensation",
+STANDING_SIDE_EFFECT: Final = Check(
+    "standing-side-effect",
+    Action.STOPS_AGENT,
+    finds="A [rejection or a cancellation](failures.md#side-effects-that-stand) would drop a turn whose side effects "
+    "stand.",
+    remedy="Use `ctx.saga()`, `ctx.commit()` or `ctx.write_off()`. For a read, pass `repeatable=True`.",
+)
+DENIED_SIDE_EFFECT: Final = Check(
+    "denied-side-effect",
     Action.FAILS_TURN,
-    finds="After a side effect, a handler sends, emits or sets a timer, and then "
-    "[raises `Rejected`](calls.md#rejections) or [is cancelled](long-turns.md#cleaning-up). That drops the message.",
-    remedy="Await a call or a step instead, return a reply that says no, call `ctx.commit()`, or send only once the "
-    "turn will commit.",
+    finds="A step raises `StepFailed` or `Rejected` while a side effect [inside it](long-turns.md#steps-inside-a-step) "
+    "stands.",
+    remedy="Return what has happened, make it a step of a saga, or call `ctx.write_off()` in its function.",
+)
+ABANDONED_COMPENSATION: Final = Check(
+    "abandoned-compensation",
+    Action.FAILS_TURN,
+    finds="A workflow's cancellation or rejection [gives up](workflows.md#steps-that-are-given-up) a step or call "
+    "that began while an error was being handled.",
+    remedy="Retry the dead letter to finish it, or drop that. [`ctx.saga()`](../long-workflows.md#sagas) needs no "
+    "operator.",
 )
 UNHANDLED_TIMER: Final = Check(
     "unhandled-timer",
@@ -450,12 +465,6 @@ OUTSIDE_CHANGE: Final = Check(
     Action.ALERTS,
     finds="What [`capture()`](state.md#custom-capture-and-restore) returns has changed outside a turn.",
     remedy="Make the change in a handler, or leave it out of `capture()`.",
-)
-ABANDONED_COMPENSATION: Final = Check(
-    "abandoned-compensation",
-    Action.ALERTS,
-    finds="A cancellation or a rejection gives up a step that began while an error was being handled.",
-    remedy="If it is a compensation, do its work by hand, and use [`ctx.saga()`](../long-workflows.md#sagas).",
 )
 UNUSED_SCHEDULE: Final = Check(
     "unused-schedule",

@@ -57,6 +57,7 @@ class AsyncContext(Protocol):
     closed: bool
 
     def wait_task(self, token: str, *, timeout: float | str | timedelta | None = None) -> Awaitable[TaskStatus]: ...
+    def write_off(self) -> Awaitable[None]: ...
     @property
     def self_id(self) -> AgentId: ...
     @property
@@ -204,6 +205,10 @@ class BlockingContext(WorkflowHints):
     def commit(self) -> None:
         """As `Context.commit`."""
         self._wait(self._context.commit)
+
+    def write_off(self) -> None:
+        """As `Context.write_off`."""
+        self._wait(self._context.write_off)
 
     @property
     def closed(self) -> bool:

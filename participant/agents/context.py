@@ -538,6 +538,23 @@ class Context(WorkflowHints):
             )
         return self._caller_for("commit()").commit(self)
 
+    def write_off(self) -> Awaitable[None]:
+        """Declare that the turn may be rejected or cancelled, although its side effects so far stand.
+
+        Call it when you have undone them by hand, or if the state need not show them. Without it, such an ending stops
+        the agent. Later side effects are not covered. The ending still drops the turn's changes and messages, so undo
+        with a step or a call, and not with `send`. It may be written with or without ``await``.
+
+        In a step's function, it covers the side effects inside that step, which may then raise `StepFailed`.
+
+        Raises:
+            LocalProtocolError: After the turn.
+        """
+        self.check_open()
+        assert self.host.caller is not None, "turns have a scheduler"
+        self.host.caller.write_off(self.acting())
+        return _NoWait()
+
     # --- during the turn: steps, calls, questions and waits -----------------------------------------------------------
 
     @with_checked_arguments

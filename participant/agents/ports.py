@@ -14,7 +14,7 @@ from protocol.control.tasks import TaskStatus
 from protocol.ids import AgentId
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Container
 
     from participant.agents.context import CallSettings, Context
     from participant.agents.hosting.host import AgentHost
@@ -116,6 +116,8 @@ class Caller(Protocol):
 
     def commit(self, context: Context) -> Coroutine[Any, Any, None]: ...
 
+    def write_off(self, context: Context, /) -> None: ...
+
     def saga(self, context: Context) -> Saga: ...
 
     def exchanges(self) -> Exchanges:
@@ -128,6 +130,10 @@ class Caller(Protocol):
 
     def interrupt(self, context: Context) -> None:
         """Raise `asyncio.CancelledError` in the handler of a cancelled turn, and cancel its pending requests."""
+        ...
+
+    def cancel_requests(self, context: Context, calls: Collection[Position]) -> None:
+        """Cancel these calls of a turn at their callees, which then answer."""
         ...
 
     def turn_over(self, context: Context, *, done: bool) -> None:
@@ -171,8 +177,17 @@ class Steps(Protocol):
         """The token of a position in an agent's turn, for a round."""
         ...
 
-    async def wait_for_given_up(self, agent: str) -> None:
-        """Wait for the running attempts of an agent's side effects that nothing awaits."""
+    @property
+    def given_up(self) -> Container[str]:
+        """The agents with a running step that nothing awaits."""
+        ...
+
+    async def wait_for_given_up(self, agent: str, within: str = "") -> None:
+        """Wait for the running attempts of an agent's side effects that nothing awaits, or of those in one step."""
+        ...
+
+    def began_long_wait(self, agent: str) -> None:
+        """A step's function has begun to wait for a person or for time."""
         ...
 
     def release(self, token: str) -> None:

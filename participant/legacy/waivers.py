@@ -32,7 +32,6 @@ WAIVED: Final = frozenset(
         checks.CHANGED_BOUND_VALUE,
         checks.CHANGED_SEND,
         checks.COMMIT_BESIDE_TASK,
-        checks.DROPPED_COMPENSATION,
         checks.DROPPED_STEP,
         checks.EXACT_REPLAY,
         checks.INCOMPLETE_CLEANUP,
@@ -48,6 +47,16 @@ WAIVED: Final = frozenset(
         checks.UNTYPED_ENUM,  # only in a step's result, which ends with the turn
     }
 )
+
+NEW_CHECKS: Final = frozenset(
+    {
+        checks.ABANDONED_COMPENSATION,
+        checks.DENIED_SIDE_EFFECT,
+        checks.STANDING_SIDE_EFFECT,
+        checks.UNDECLARED_APPROVALS,
+    }
+)
+"""No level of 0.8.0 stopped a turn for these, so they also spare an old turn that has a script."""
 
 
 def is_adopted(context: Context) -> bool:
@@ -80,8 +89,8 @@ def _has_old_records(context: Context) -> bool:
 
 def waives(context: Context, check: checks.Check, mistake: str) -> bool:
     """Whether a turn continues after this mistake. If so, the log and ``cleancut check`` warn of it."""
-    was_allowed_at_every_level = check is checks.UNDECLARED_APPROVALS and _has_old_records(context)
-    if not (was_allowed_at_every_level or (check in WAIVED and is_adopted(context))):
+    was_allowed_at_every_level = check in NEW_CHECKS and _has_old_records(context)
+    if not (was_allowed_at_every_level or ((check in WAIVED or check in NEW_CHECKS) and is_adopted(context))):
         return False
     kind = context.self_id.partition("/")[0]
     general = mistake.replace(context.self_id, f"{kind}/...")  # one warning for all agents of a kind

@@ -627,6 +627,7 @@ class Participant(Lifecycle, UndoMethods):
 
         The handler's wait raises ``asyncio.CancelledError``, with `Context.cancelled` set. The turn is undone, and its
         caller gets `CallCancelled`, unless the handler catches that and returns. A message that still waits is dropped.
+        A running side effect ends first, and a turn whose side effects stand is not undone (`Context.write_off`).
         The cancellation is as durable as an input when this returns; the turn may take a moment longer to end.
 
         Args:

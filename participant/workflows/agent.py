@@ -143,6 +143,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         try:
             try:
                 result = await self.definition.function(ctx, *arguments)
+                running.has_returned()
             finally:
                 if ctx.run is not None and ctx.run.sagas is not None:
                     await ctx.run.sagas.finish(sys.exception())
@@ -159,7 +160,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 raise
             receiver.hold_if_patch_withdrawn(error)
             await running.hold_if_unproven(error)
-            await running.children.notice_cancellations(is_retried=running.retry_resumes_waits(error))
+            is_retried = running.retry_resumes_waits(error)
+            await running.children.notice_cancellations(is_retried=is_retried)
             await sender.flush()
             if is_repairable(error):
                 # A start is a call, but its caller may be gone for days. A wrong setting must not end the workflow.
@@ -169,12 +171,14 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
             elif ctx.cancelled and isinstance(error, CancelledError):
                 outcome = Outcome(CANCELLED)
             else:
-                await running.before_end()
+                if not is_retried:  # a retry waits for the same attempt, or repeats one that hangs
+                    await running.before_end()
                 sender.attempt_failed()
                 receiver.attempt_failed()
                 raise
             running.give_up_branches()
             await running.before_end()
+            await running.compensations.refuse_lost()
             if outcome.state == CANCELLED and running.cancelled is not None:
                 outcome = replace(outcome, result=await running.cancelled.save())
             if ctx.calls is not None:

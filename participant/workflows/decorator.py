@@ -48,7 +48,7 @@ def workflow(
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
-    on_cancel: Literal["abandon", "wait"] = "abandon",
+    on_cancel: Literal["abandon", "wait"] = "wait",
 ) -> _Decorator: ...
 def workflow(
     function: Callable[..., Coroutine[Any, Any, Any]] | None = None,
@@ -62,7 +62,7 @@ def workflow(
     failure: FailurePolicy = DEFAULT_RETRY,
     priority: int = 0,
     history: bool | Callable[[str], str] = True,
-    on_cancel: Literal["abandon", "wait"] = "abandon",
+    on_cancel: Literal["abandon", "wait"] = "wait",
 ) -> object:
     """Make ``async def name(ctx: WorkflowContext, ...)`` a workflow. List it in ``hosts=``, and start it by name.
 
@@ -79,7 +79,8 @@ def workflow(
         priority: As for an `Agent`.
         history: As for an `Agent`.
         on_cancel: A step's running attempt continues when the wait for it is cancelled, as by a timeout or a failing
-            ``TaskGroup``. With ``wait``, whatever follows waits for that attempt, so a compensation cannot overtake it.
+            ``TaskGroup``. Whatever follows waits for that attempt, so that a compensation cannot overtake it.
+            ``abandon`` declares that nothing need wait.
 
     Raises:
         TypeError: The function is not an ``async def``, or its parameters cannot be saved.

@@ -44,7 +44,7 @@ class Definition:
         *,
         keep_seconds: float | None = None,
         skips_overlap: bool = False,
-        waits_on_cancel: bool = False,
+        waits_on_cancel: bool = True,
     ) -> None:
         self.function = function
         self.kind = kind

@@ -2,7 +2,7 @@
 
 import pytest
 
-from simulations.workloads.books.plans import GIVING_UP, OVERTAKINGS
+from simulations.workloads.books.plans import CLEANUPS, GIVING_UP, OVERTAKINGS
 from tests.simulation.reaching import run_until_reached
 
 pytestmark = [pytest.mark.simulation, pytest.mark.timeout(600)]
@@ -19,6 +19,11 @@ def test_each_way_to_give_up_or_overtake_a_turn_comes_up():
     overtaken = {f"books.{shape}" for shape in OVERTAKINGS}
     rare = {"books.in_doubt", "books.stopped", "books.undone_payment_lost", "shards.released", "vanish"}
     run_until_reached("books", given_up | overtaken | rare, seeds=range(300))
+
+
+def test_the_books_agree_if_an_order_is_rejected_or_cancelled_at_any_moment():
+    wanted = {"books.stopped_with_effects", *(f"books.cleanup_{cleanup}" for cleanup in CLEANUPS)}
+    run_until_reached("books", wanted, seeds=range(40))
 
 
 def test_the_books_agree_after_a_withdrawn_call_and_a_dropped_refund():

@@ -13,6 +13,7 @@ from blake3 import blake3
 
 from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import as_defined_now, encode_answer, returned_by, schema_of, type_named
+from participant.agents.calls.changes import has_made_changes
 from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, Rejected
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import class_of, named, subclasses_of
@@ -63,7 +64,8 @@ def answering(entry: Handler, agent: Agent) -> Handler:
             body = rejection(request, value.error)
         else:
             encoded = encode_answer(value, declared, ctx.self_id, refuses_enums=True)
-            body = Answer(request.id, request_type, *encoded)
+            is_unchanged = request.source != OUTSIDE and not has_made_changes(ctx)
+            body = Answer(request.id, request_type, *encoded, changed=False if is_unchanged else None)
         delivery = signal(ctx.self_id, target, ANSWER_TYPE, body)
         if len(delivery[1]) > MESSAGE_BYTES_MAX:
             raise too_long(f"answer to {request.type}", len(delivery[1]))

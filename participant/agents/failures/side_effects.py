@@ -1,6 +1,6 @@
 """Lists what a turn that has not committed may have done outside its agent, in any of its attempts. No I/O.
 
-A side effect is a step, a transaction, or a call that is not a read. No single record has them all:
+A side effect is a step, a transaction, or a call that may have changed something. No single record has them all:
     * The journal has the finished steps and the calls, but a crash loses its steps.
     * The effect ledger has the steps from before a crash, until a replay reaches them.
     * The running attempt knows which steps it has started and not finished.
@@ -78,6 +78,12 @@ def side_effects(host: AgentHost, turn_id: bytes) -> Effects:
         effects.pop(outcome.position, None)
         if (effect := _effect_of(outcome, traits.get(outcome.position))) is not None:
             effects[outcome.position] = effect
+    if context is not None and context.calls is not None and context.calls.last_outcomes:
+        effects = {
+            position: effect
+            for position, effect in (effects | context.calls.last_outcomes).items()
+            if effect is not None
+        }
     if context is not None and context.run is not None and context.run.sagas is not None:
         for position in context.run.sagas.compensated:
             effects.pop(position, None)
@@ -98,9 +104,10 @@ def _effect_of(outcome: FinishedStep, traits: Traits | None) -> Effect | None:
     answer = note.answer
     if note.read or (answer is not None and answer.read):
         return None
-    if answer is not None and (answer.error or answer.reason == CANCELLED):
-        return None  # the other agent has rolled its turn back for good, whereas a dead letter may be retried
-    return Effect(f"a call of {note.target}", is_finished=answer is not None and bool(answer.value))
+    name = f"a call of {note.target}"
+    if answer is None or not (answer.value or answer.error or answer.reason == CANCELLED):
+        return Effect(name, is_finished=False)  # a dead letter may be retried
+    return Effect(name, is_finished=True) if answer.has_changed else None
 
 
 def describe_effects(effects: Effects) -> str:

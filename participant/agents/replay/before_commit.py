@@ -85,6 +85,8 @@ class BeforeCommit(msgspec.Struct, array_like=True, frozen=True):
     """What its retry compares, by field name (`participant.agents.failures.overtaken`)."""
     has_old_effects: bool = False
     """Some side effects may have the old identities of an adopted turn (`participant.legacy.adoption`)."""
+    has_changes: bool = False
+    """Only for an agent's call: see `participant.agents.calls.changes`."""
 
     def extended(self, effects: list[SideEffect], *, passed_records: bool, saves_progress: bool) -> BeforeCommit:
         """Add the side effects of a turn that commits. `saves_progress`: a restart can tell that it has."""

@@ -37,6 +37,8 @@ class Wait:
     """Whether the call races against a short timeout of its own."""
     added = False
     """Whether it is a harmless step that new code has added ahead of recorded events."""
+    has_acted = False
+    """Whether it is a side effect that has ended with a result."""
 
     def __init__(self, position: Position, seconds: float = 0.0) -> None:
         self.position = position
@@ -82,6 +84,18 @@ class CancelledTurn(Protocol):
 
     def continued_after_commit(self) -> bool:
         """Whether an earlier run committed this turn and continued, before a rollback undid that."""
+        ...
+
+    def waits_for_effects(self) -> bool:
+        """False in a chat, and while a saga is open. Those deal with a running side effect themselves."""
+        ...
+
+    def is_acting(self) -> bool:
+        """Whether a side effect is running, or the handler is on its way from one to its next wait or its end."""
+        ...
+
+    def has_acted(self) -> bool:
+        """Whether the turn has side effects that its state must show."""
         ...
 
 
@@ -311,11 +325,27 @@ class ReleaseHeld(Struct):
     cancel: bool = False
 
 
+class CancelCallees(Struct):
+    """Pass the cancellation on to the agents that the turn is calling. Their answers say whether they have acted."""
+
+
 class Commit(Struct):
     """Make the commit that the handler waits for."""
 
 
 Effect: TypeAlias = (
-    Deliver | Park | Halt | Hold | Drop | Restart | Forget | Persist | Match | ReleaseStalled | ReleaseHeld | Commit
+    Deliver
+    | Park
+    | Halt
+    | Hold
+    | Drop
+    | Restart
+    | Forget
+    | Persist
+    | Match
+    | ReleaseStalled
+    | ReleaseHeld
+    | CancelCallees
+    | Commit
 )
 Effects: TypeAlias = tuple[Effect, ...]

@@ -526,6 +526,15 @@ class ReplayHistory:
             self.errors.pop(position, None)
         self._changed(0)
 
+    def retract(self, position: Position) -> None:
+        """Drop an event that this run has observed, together with the later ones."""
+        index = next((index for index, event in enumerate(self.events[: self.at]) if event.of == position), None)
+        if index is not None:
+            del self.events[index : self.at]
+            self.at = index
+            self._changed(index)
+            self.due = True
+
     def forget_calls(self, should_drop: Callable[[RecordedCall], bool]) -> None:
         """Drop calls that have not started. The journal is rewritten, but the effect ledger keeps its pages."""
         self.calls[:] = [call for call in self.calls if not should_drop(call)]

@@ -14,7 +14,8 @@ Rules:
     5. A new timeout waits until the run has reached the records that bind it. Had it expired in an earlier run, the
        history would say so. One that was open around such a record waits longer (`participant.agents.replay.timeouts`).
     6. A cancellation comes after all recorded outcomes, and before any new one.
-       Edited code first reaches its lines, even if that takes a new ``repeatable`` step.
+       Edited code first reaches its lines, even if that takes a new ``repeatable`` step. A running side effect first
+       ends, and the handler gets its result. If the handler then commits, that comes first too.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
@@ -37,6 +38,7 @@ from participant.agents.replay.events import (
     AttemptFailed,
     CallAwaited,
     CallStarted,
+    CancelCallees,
     CancellationRequested,
     Closed,
     Commit,
@@ -335,17 +337,18 @@ class ReplayMachine:
         return waiting
 
     def _commit_precedes_cancellation(self) -> bool:
-        """Whether an earlier run of the cancelled turn got past the commit that the handler now waits for."""
+        """Whether the commit that the handler waits for books a side effect, or an earlier run got past it."""
         if any(event.of == CANCELLATION and event.begun <= self.calls_started for event in self._history.batch()):
             return False  # originally cancelled here, so the unreached steps belong to its cleanup
+        if self._cancelled_turn.waits_for_effects() and self._cancelled_turn.has_acted():
+            return True
         # A run that is behind has restarted the handler and is still replaying.
         return self._unreached.past.is_behind(self.calls_started) or self._cancelled_turn.continued_after_commit()
 
     def _deliver_cancellation(self, idle: Idle) -> Effects:
-        cancellation = [self.ready[CANCELLATION]]
         has_records_left = self._cancelled_turn.continued_after_commit() or self._unreached.precede_cancellation()
         if not (has_records_left or self.is_catching_up):
-            return self._deliver_new(cancellation, idle)
+            return self._cancel_after_effects(idle)
         if others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]:
             return self._deliver_new(others, idle)
         unseen = self._unreached.unseen_outcomes()
@@ -354,7 +357,16 @@ class ReplayMachine:
             for wait in self.calls.values()
             if not wait.parks
         )
-        return self._unless_stuck(idle, expects=expects) or self._deliver_new(cancellation, idle)
+        return self._unless_stuck(idle, expects=expects) or self._cancel_after_effects(idle)
+
+    def _cancel_after_effects(self, idle: Idle) -> Effects:
+        """A wallet that is cancelled during its payment must get the receipt, or it could not book that."""
+        if self._cancelled_turn.waits_for_effects():
+            if results := [wait for wait in self.ready.values() if wait.has_acted]:
+                return self._deliver_new(results, idle)
+            if self._cancelled_turn.is_acting():
+                return (CancelCallees(), Hold())
+        return self._deliver_new([self.ready[CANCELLATION]], idle)
 
     def _cancellation_awaits_step(self) -> bool:
         """Whether edited code is in a step that may lead to its lines, while a cancellation is pending."""

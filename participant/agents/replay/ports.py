@@ -166,9 +166,6 @@ class Errors(Protocol):
     raised: list[tuple[Exception, Position]]
     final: Container[Position]
     """In a workflow, the errors that every retry replays."""
-    task_waits: dict[Position, int]
-    """The calls of ``ctx.wait_task``, with their numbers."""
-    saw_failed_task: bool
 
     def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
         """Return the calls and the timeout that have caused the error which ends the run."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.agents.failures.side_effects import side_effects
+from participant.agents.failures.side_effects import describe_effects, side_effects
 from participant.agents.replay.history import decode_traits
 from participant.effects.entries import Kind, State, plain_name, step_around
 from protocol.calls import CALL
@@ -30,6 +30,7 @@ from protocol.errors import describe
 if TYPE_CHECKING:
     from collections.abc import Container
 
+    from participant.agents.failures.side_effects import Effects
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import StepCall
     from participant.agents.steps.table import Facts
@@ -60,6 +61,15 @@ def error_in_doubt(step_name: str, error: Exception) -> Exception:
         f"({describe(error)})"
     )
     replacement.__cause__ = error  # it may have a Retry-After
+    return replacement
+
+
+def error_after_effects(step_name: str, effects: Effects, error: Exception) -> Exception:
+    """Return the error that replaces one which means "nothing happened", while side effects inside the step stand."""
+    replacement = ConnectionError(
+        f"step {plain_name(step_name)} has {describe_effects(effects)}, and is not complete ({describe(error)})"
+    )
+    replacement.__cause__ = error
     return replacement
 
 

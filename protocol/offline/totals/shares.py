@@ -21,6 +21,7 @@ from protocol.calls import (
     SIGNAL,
     UNDO_FIELD,
     UNDO_PREFIX,
+    Answer,
     decode_answer,
     decode_note,
 )
@@ -320,10 +321,19 @@ def _add_signal(work: Work, signal: Envelope, wanted: Wanted) -> None:
         answer = decode_answer(signal.body)
         if answer.to not in wanted.types or answer.read:
             return
+        _doubt_if_half_handled(work, signal.source, answer)
         if answer.value:
             work.answers.append((answer.request, answer.value))
         elif answer.error or answer.reason == REJECTED:
             work.void.append(answer.request)
+
+
+def _doubt_if_half_handled(work: Work, callee: str, answer: Answer) -> None:
+    is_start = answer.to == _kind_of(callee)  # what a workflow has done is known from its own journal
+    if answer.changed and not is_start:
+        work.doubts.append(
+            f"{callee} has committed a part of {answer.to} and given it up, and its caller has not ended"
+        )
 
 
 class AgentWork:
@@ -470,6 +480,8 @@ class AgentWork:
         is_undo = entry.name.startswith(UNDO_PREFIX) and entry.name != LOOK_TYPE
         if is_undo and self._wanted.holders.keys() & {_kind_of(self._agent), _kind_of(note.target)}:
             work.doubts.append(f"an undo at {self._agent} has reached {note.target}, and has not finished")
+        if answer is not None and entry.name in self._wanted.types:
+            _doubt_if_half_handled(work, note.target, answer)
         changes_nothing = note.read or (answer is not None and bool(answer.read or answer.error))
         if entry.name in self._wanted.types and not changes_nothing:
             request = self._request(entry, note.target)

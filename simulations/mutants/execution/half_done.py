@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.calls import withdrawal
-from participant.agents.failures import dropped_messages, half_done
+from participant.agents.failures import half_done
 from participant.agents.failures.undone_first import UndoneWork
 from participant.agents.steps.doubt import Doubt
 from participant.runtime.execution.scheduling.executor import TurnExecutor
@@ -72,12 +72,6 @@ def _everybody_passes(patcher: Patcher) -> None:
     patcher.method(half_done, "let_pass", lambda _: let_all_pass)
 
 
-@mutant("task-wait-holds", caught_by="I170", blind=False, workload="books")
-def _task_wait_holds(patcher: Patcher) -> None:
-    """A turn that has failed in wait_task holds up the task."""
-    patcher.method(half_done, "_has_failed_in_task_wait", lambda _: lambda turn: False)
-
-
 @mutant("given-up-in-silence", caught_by="I170", blind=False, workload="books")
 def _not_reported(patcher: Patcher) -> None:
     """A turn is given up without a report of its side effects."""
@@ -119,9 +113,3 @@ def _unknown_outcome_caught(patcher: Patcher) -> None:
 def _acted_turn_withdraws(patcher: Patcher) -> None:
     """A call passes a turn that has paid."""
     patcher.method(withdrawal, "_effects", lambda _: lambda host: {})
-
-
-@mutant("earlier-message-dropped", caught_by="I170", blind=False, workload="books")
-def _message_dropped(patcher: Patcher) -> None:
-    """A rejection or a cancellation drops a refund."""
-    patcher.method(dropped_messages, "_check_since_first_effect", lambda _: lambda turn, ending, remedy: None)

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from participant.agents.context import Context
-from participant.agents.failures import dropped_messages
+from participant.agents.failures import dropped_turns
 from participant.agents.hosting import turn
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.unawaited import Unawaited
@@ -120,4 +120,4 @@ def unhandled_timer_unseen(patcher: Patcher) -> None:
 @mutant("compensation-dropped", caught_by="I101", blind=False, workload="mistakes")
 def compensation_dropped(patcher: Patcher) -> None:
     """A rejection may drop a compensation."""
-    _skipped(patcher, dropped_messages, "check_rejection")
+    _skipped(patcher, dropped_turns, "refuse_drop")

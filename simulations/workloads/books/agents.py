@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251 - a handler, like those of users
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 BACKOFF: Final = Backoff(first=0.2, maximum=0.4, jitter=0.2)
 _ENDLESS: Final = Retry(attempts=1000, backoff=BACKOFF, order="sender")
 _TIMER_SECONDS: Final = 0.15
+_CASHIER_SECONDS: Final = 0.4
 _LAST_SEAT: Final = 1
 
 
@@ -67,6 +69,17 @@ class CaseAgent(Agent):
         """Send the receipt."""
         await self._services.mail(order)
 
+    async def refund(self, order: Order) -> None:
+        """Take the payment back."""
+        await self._services.refund(order)
+
+    async def note_visit(self, order: Order) -> None:
+        """Have a side effect that no state need show."""
+
+    async def ship(self, order: Order) -> None:
+        """Complete a checkout."""
+        self._services.reach(order, "second-half", NotDone)
+
 
 class Relay(CaseAgent, kind="relay"):
     """Passes one order on, so that it has a sender of its own."""
@@ -87,7 +100,13 @@ class Cashier(CaseAgent, kind="cashier"):
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Pay."""
-        await ctx.step(self.debit_card, order, idempotent=True)
+        commits = self._services.plan.spelling == "committing-cashier"
+        if not ctx.committed:
+            await ctx.step(self.debit_card, order, idempotent=True)
+            if commits:
+                await ctx.commit()
+        if commits:
+            await ctx.sleep(_CASHIER_SECONDS)
 
 
 class OrderTaker(CaseAgent):
@@ -125,6 +144,8 @@ class Seller(OrderTaker):
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Serve the order if the state allows it."""
+        if ctx.committed:
+            raise Rejected("sold out")  # only its cleanup commits
         self._services.reach(order, "start")
         if order.cancels:
             ctx.cancel_timer(order.cancels)
@@ -140,6 +161,10 @@ class Seller(OrderTaker):
         if not services.plan.books_last:
             self.book(order)
         services.reach(order, "decided")
+        _reject_at(order, "decided")
+        if services.plan.cleanup == "earlier-write-off":
+            await ctx.step(self.note_visit, order, idempotent=True)
+            ctx.write_off()
         services.audit.begins_to_pay(order)
         try:
             await self._pay(ctx, order)
@@ -150,23 +175,41 @@ class Seller(OrderTaker):
             if not services.plan.catches:
                 raise
             return
-        services.reach(order, "paid")
-        if order.pause_ms:
-            await ctx.sleep(order.pause_ms / 1000)
-        if order.ending == "rejected":
-            services.audit.gave_up(order)
-            raise Rejected("sold out")
-        if order.ending == "cancelled":
-            services.is_first_stuck = True
-            await ctx.sleep("1h")
-        await ctx.step(self.mail, order, idempotent=True)
+        try:
+            await self._deliver(ctx, order)
+        except (Rejected, asyncio.CancelledError) as ending:
+            if isinstance(ending, Rejected) or ctx.cancelled:
+                await self._clean_up(ctx, order)
+            raise
         if services.plan.books_last:
             self.book(order)
         services.reach(order, "end")
 
+    async def _deliver(self, ctx: Context, order: Order) -> None:
+        services = self._services
+        services.reach(order, "paid")
+        if order.pause_ms:
+            await ctx.sleep(order.pause_ms / 1000)
+        _reject_at(order, "paid")
+        if order.ending == "cancelled" and order.cancel_ms is None:
+            services.is_first_stuck = True
+            await ctx.sleep("1h")
+        await ctx.step(self.mail, order, idempotent=True)
+        _reject_at(order, "end")
+
+    async def _clean_up(self, ctx: Context, order: Order) -> None:
+        if self._services.plan.cleanup == "commit":
+            self.book(order)
+            await ctx.commit()
+        elif self._services.plan.cleanup == "refund":
+            await ctx.step(self.refund, order, idempotent=True)
+            ctx.write_off()
+
     async def _pay(self, ctx: Context, order: Order) -> None:
         async def checkout(order: Order) -> None:
             await ctx.step(self.debit_card, order, idempotent=True)
+            if self._services.plan.spelling == "two-halves":
+                await ctx.step(self.ship, order, idempotent=True)
 
         match self._services.plan.spelling:
             case "plain":
@@ -177,10 +220,15 @@ class Seller(OrderTaker):
                 await ctx.step(self.debit_card_by_name, order, idempotent=True)
             case "resolve":
                 await ctx.step(self.debit_card, order, resolve=self._services.find)
-            case "nested":
+            case "nested" | "two-halves":
                 await ctx.step(checkout, order, idempotent=True)
             case _:
                 await ctx.call(f"cashier/{self.name}", order, timeout=None)
+
+
+def _reject_at(order: Order, point: str) -> None:
+    if order.ending == "rejected" and order.ends_at == point:
+        raise Rejected("sold out")
 
 
 class Account(Seller, kind="account"):
@@ -269,7 +317,7 @@ class OrderedTrader(Trader, kind="ordered-trader"):
 
 
 class Refunder(OrderTaker, kind="refunder"):
-    """Pays, and tries to compensate with a message that its rollback drops."""
+    """Pays, and tries to compensate with a message that its rollback drops. Its policy must not give the turn up."""
 
     failure = DeadLetter()
 
@@ -314,7 +362,7 @@ class Worker(OrderTaker, kind="worker"):
             await ctx.step(self._look_up, repeatable=True)
         elif plan.shape == "declined":
             await ctx.step(self._decline, resolve=self._never_happened)
-        elif plan.shape != "no-step":
+        elif plan.shape not in {"no-step", "awaits-task"}:
             await ctx.step(self.debit_card, order, idempotent=True)
         if plan.shape == "awaits-task":
             self._services.is_first_stuck = True

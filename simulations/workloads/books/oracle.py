@@ -3,10 +3,11 @@
 It is checked when an order pays, against the state by which that order has decided, and again at the end. The state may
 lack a payment for two reasons, both known from the plan. In each case a dead letter or a warning must name the payment.
 
-* Its turn was given up.
+* An operator or the failure policy has given its turn up. A rejection or a cancellation is no such reason.
 * A rollback has undone its turn, and the plan has a way not to repeat that turn (`_may_lose_undone_payment`).
 
-A handler must also never get `NotDone` for an order that has paid.
+A handler must also never get `NotDone` for an order that has paid. A rejection or a cancellation may stop an agent
+only if its order may have paid, and not if that order has a cleanup and has run undisturbed.
 
 No credit may pass a transfer that has paid its fee, and a dropped refund must be named. With ``order="agent"``, only
 a credit may pass a transfer that has called, since nothing else breaks a cycle.
@@ -29,6 +30,8 @@ INVARIANT: Final = "I170"
 _PAYMENT: Final = re.compile(r"\b(debit_card|checkout|cashier/)")
 """How a report names a payment: by its step, or by the agent that was called."""
 
+_FINISHED_PAYMENT: Final = re.compile(r"has finished (debit_card|checkout|a call of cashier/)")
+
 
 class Audit:
     """What has really happened in one case."""
@@ -46,6 +49,7 @@ class Audit:
         """For each order: the payments in each state by which it has begun to pay."""
         self._excused: set[str] = set()
         """The payments that a state has lacked for an accepted reason."""
+        self._refunded: set[str] = set()
         self._is_reported = False
         self._fees: dict[str, tuple[str, object, int]] = {}
         """For each account, the latest order that has paid a fee, with the agent's object and the incarnation."""
@@ -108,13 +112,35 @@ class Audit:
             self.violations.append(f"{order.agent} pays {order.name} by a state that lacks {missing}")
         self.payments[order.name] = incarnation
 
+    def refunded(self, order: Order) -> None:
+        """Record that a cleanup has taken a payment back."""
+        self.note(f"{order.name} is refunded")
+        self.payments.pop(order.name, None)
+        self._refunded.add(order.name)
+
+    def why_stop_is_needless(self, reason: str) -> str:
+        """Judge a stop for the side effects of the first order. Return what is wrong with it, or ""."""
+        plan = self._plan
+        order = plan.orders[0]
+        if order.ending not in {"rejected", "cancelled"}:
+            return "it is neither rejected nor cancelled"
+        runs = len(self._begun_by.get(order.name, ()))
+        is_undisturbed = runs == 1 and not (order.failures or self._cluster.placements.begun)
+        has_cleanup = plan.cleanup in {"commit", "refund"} and plan.spelling not in {"two-halves", "committing-cashier"}
+        if is_undisturbed and has_cleanup:
+            return "it has a cleanup"
+        has_paid = order.name in self.payments or order.name in self._refunded
+        if _FINISHED_PAYMENT.search(reason) and not has_paid:
+            return "it has not paid"
+        return ""
+
     def told_not_done(self, order: Order) -> None:
         """Check a `NotDone` that a handler has got from its payment. It may act as if the money were still there."""
         if order.name in self.payments:
             self.violations.append(f"{order.agent} is told that nothing happened, but {order.name} has paid")
 
     def gave_up(self, order: Order) -> None:
-        """Record that the program, a user or the failure policy has ended an order's turn."""
+        """Record that an operator or the failure policy has ended an order's turn."""
         self.note(f"{order.name} is given up")
         self.given_up.add(order.name)
 

@@ -5,6 +5,7 @@
 * In an *overtaking*, the first order fails until the second has passed it. An agent that is held never finishes.
 * *Transfers* go round a ring of accounts by `ctx.call`, so their calls form cycles.
 * In a *dropping*, the only order sends a compensation, and is then rejected or cancelled.
+* One more contest has a first order that is rejected or cancelled at any moment, with or without a cleanup.
 
 Some handlers catch a lost answer, and some transfers pay a fee first (`_with_hazards`).
 """
@@ -27,11 +28,13 @@ GIVING_UP: Final = ("rejected", "cancelled", "outage", "bounce")
 """What may follow the first payment. An outage outlasts `ATTEMPTS`, and a bounce is a `StepFailed`."""
 OVERTAKINGS: Final = ("no-step", "lookup", "declined", "stateless", "declared", "awaits-task", "read")
 """Why the second order may pass: the first has had no side effect (three ways), has not used the state, has
-``Retry(overtake=True)`` or waits for the second's task; or the second only reads."""
+``Retry(overtake=True)`` or has only waited for the second's task; or the second only reads."""
 SCHEDULE: Final = "schedule"
 """A form of ``stateless``. A schedule sends the first order, and the second cancels that schedule as it passes."""
 _ROUTES: Final = ("input", "call", "send", "agent-call", "timer")
 _SPELLINGS: Final = ("plain", "idempotent", "resolve", "nested", "cashier", "no-token")
+CLEANUPS: Final = ("none", "commit", "refund", "earlier-write-off")
+"""How a handler declares its ending. The last one writes off an earlier step, which does not cover the payment."""
 _POINTS_BEFORE_PAYMENT: Final = ("start", "decided", "bank-declines")
 _POINTS_AFTER_PAYMENT: Final = ("paid", "mail", "end")
 
@@ -52,6 +55,10 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_
     """How long its handler waits in the middle of the turn."""
     ending: str = ""
     """One of `GIVING_UP`, or ""."""
+    ends_at: str = "paid"
+    """Where it is rejected: ``decided``, ``paid`` or ``end``."""
+    cancel_ms: int | None = None
+    """When it is cancelled, from the start of the run. None: once it has paid and waits."""
     payee: str = ""
     """The account that a transfer credits."""
     cancels: str = ""
@@ -75,6 +82,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The timeout of a transfer's call. A short one ends the call before its cycle is found."""
     catches: bool = False
     """Whether the handler catches the errors of its payment, and then books nothing."""
+    cleanup: str = "none"
+    """One of `CLEANUPS`."""
+    bank_ms: int = 50
+    """How long the bank takes to answer."""
 
 
 def generate_plans(random: Prng, *, last_fault_ms: int) -> list[Plan]:
@@ -99,6 +110,34 @@ def _with_hazards(random: Prng, plan: Plan) -> Plan:
         exempt = plan.orders[0].agent
         return replace(plan, orders=tuple(replace(order, pays_fee=order.agent != exempt) for order in plan.orders))
     return plan
+
+
+def generate_ending(random: Prng, name: str, *, last_fault_ms: int) -> Plan:
+    """Generate a contest whose first order is rejected or cancelled at any moment."""
+    start_ms = random.between(500, max(500, last_fault_ms - 200))
+    orders = [
+        Order(name=f"{name}-{number}", agent=f"account/{name}", cents=60, at_ms=start_ms + 100 * number, route=route)
+        for number, route in enumerate(("input", random.pick(("input", "send", "agent-call"))))
+    ]
+    spelling = random.pick((*_SPELLINGS, "two-halves", "committing-cashier"))
+    failures = ("second-half",) if spelling == "two-halves" else _failures(random) if random.chance(1, 4) else ()
+    orders[0] = msgspec.structs.replace(
+        orders[0],
+        ending=random.pick(("rejected", "cancelled", "cancelled")),
+        ends_at=random.pick(("decided", "paid", "end")),
+        cancel_ms=start_ms + random.below(random.pick((300, 1000))),
+        failures=failures,
+        pause_ms=random.pick((0, 200)),
+    )
+    return Plan(
+        name=name,
+        shape="contest",
+        orders=tuple(orders),
+        spelling=spelling,
+        books_last=random.chance(1, 2),
+        cleanup=random.pick(CLEANUPS),
+        bank_ms=random.pick((50, 400)),
+    )
 
 
 def _dropping(random: Prng, name: str, start_ms: int) -> Plan:

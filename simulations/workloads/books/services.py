@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio  # noqa: TID251 - it runs on the simulated loop
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant import DidNotHappen, NotDone, StepFailed
 
 if TYPE_CHECKING:
     from simulations.workloads.books.oracle import Audit
     from simulations.workloads.books.plans import Order, Plan
-
-_ANSWER_SECONDS: Final = 0.05
 
 
 class Services:
@@ -51,8 +49,12 @@ class Services:
         self.reach(order, "bank-declines", NotDone)
         self.tokens.add(token)
         self.audit.paid(order)
-        await asyncio.sleep(_ANSWER_SECONDS)
+        await asyncio.sleep(self.plan.bank_ms / 1000)
         self.reach(order, "bank-times-out", TimeoutError)
+
+    async def refund(self, order: Order) -> None:
+        """Take a payment back."""
+        self.audit.refunded(order)
 
     async def find(self, token: str) -> DidNotHappen | None:
         """Resolve a payment."""

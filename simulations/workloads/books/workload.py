@@ -1,11 +1,13 @@
 """Assembles the `books` workload: its cases, their customers, and an operator.
 
-The operator settles steps in doubt by the bank's book, and resumes stopped agents. Nobody retries a dead letter.
+The operator settles steps in doubt by the bank's book, and resumes stopped agents. It ends a turn that has stopped
+because its side effects stand. Nobody retries a dead letter.
 """
 
 from __future__ import annotations
 
 import asyncio  # noqa: TID251 - it runs on the simulated loop
+import json
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar, Final, cast
@@ -15,11 +17,12 @@ from msgspec.structs import force_setattr
 from participant import DidNotHappen, Happened
 from participant.agents.failures.policies import DEFAULT_RETRY, DeadLettered, Stopped
 from protocol import checks
+from protocol.control.operator_requests import DecideTurns, ListTurns
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.books.agents import BACKOFF, CLASSES, Count, OrderedAccount, Schedule
 from simulations.workloads.books.oracle import INVARIANT, Audit, transfer_disagreement
-from simulations.workloads.books.plans import ATTEMPTS, OVERTAKINGS, SCHEDULE, generate_plans
+from simulations.workloads.books.plans import ATTEMPTS, OVERTAKINGS, SCHEDULE, generate_ending, generate_plans
 from simulations.workloads.books.services import Services
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
@@ -56,12 +59,15 @@ class Books(WorkloadWithoutTotal):
         self.forms = UnreadForms()
         random.next()  # unused, but saved runs depend on the draws that follow
         self.idle_after = random.pick((None, None, 0.3))
-        plans = generate_plans(random, last_fault_ms=self.options.faults_ns // MS - 500)
+        last_fault_ms = self.options.faults_ns // MS - 500
+        plans = generate_plans(random, last_fault_ms=last_fault_ms)
+        plans.append(generate_ending(stream(self.options.seed, "books ending"), "f", last_fault_ms=last_fault_ms))
+        self._cancelled: set[str] = set()
         self._cases = {plan.name: Services(plan, Audit(plan, cluster)) for plan in plans}
         self._acknowledged: set[str] = set()
         for case in self._cases.values():
             plan = case.plan
-            case.audit.note(f"{plan.shape}, {plan.spelling}, books_last={plan.books_last}")
+            case.audit.note(f"{plan.shape}, {plan.spelling}, books_last={plan.books_last}, cleanup={plan.cleanup}")
             for order in plan.orders:
                 case.audit.note(repr(order))
 
@@ -107,6 +113,18 @@ class Books(WorkloadWithoutTotal):
         for case in self._cases.values():
             for order in case.plan.orders:
                 process.run(self._place(process, case, order), name="customer")
+                if order.ending == "cancelled" and order.cancel_ms is not None:
+                    process.run(self._cancel(process, order, order.cancel_ms), name="customer")
+
+    async def _cancel(self, process: ParticipantProcess, order: Order, at_ms: int) -> None:
+        """Cancel an order when that is due, whatever its turn is doing."""
+        await asyncio.sleep(max(0, at_ms * MS - process.now) / SECOND)
+        while order.name not in self._cancelled:
+            if _hosts(process, order.agent):
+                with suppress(SnapshotError, TimeoutError):
+                    await process.participant.cancel(order.agent, order.name, timeout=_OPERATOR_SECONDS)
+                    self._cancelled.add(order.name)
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def _place(self, process: ParticipantProcess, case: Services, order: Order) -> None:
         """Submit an order when it is due, until some host has acknowledged it."""
@@ -134,13 +152,24 @@ class Books(WorkloadWithoutTotal):
         for case in self._cases.values():
             first = case.plan.orders[0]
             if first.ending == "cancelled" and case.is_first_stuck and _hosts(process, first.agent):
-                case.audit.gave_up(first)
                 case.is_first_stuck = await participant.cancel(first.agent, first.name, timeout=_OPERATOR_SECONDS)
         for turn in participant.parked:
             has_paid = turn.token in self._case_of(turn.agent).tokens
             await process.settle(turn.token, Happened() if has_paid else DidNotHappen())
-        for agent in participant.stopped:
-            await participant.resume_agent(agent, timeout=_OPERATOR_SECONDS)
+        for agent, reason in participant.stopped.items():
+            if checks.STANDING_SIDE_EFFECT.name in reason:
+                await self._end_turn(process, agent, reason)
+            else:
+                await participant.resume_agent(agent, timeout=_OPERATOR_SECONDS)
+
+    async def _end_turn(self, process: ParticipantProcess, agent: str, reason: str) -> None:
+        """Give up a turn whose side effects stand."""
+        listed = await process.consult(ListTurns(agent=agent, causes=("stopped",)))
+        for turn in () if listed.code else json.loads(listed.body)["turns"]:
+            audit = self._case_of(agent).audit
+            audit.gave_up(self._case_of(agent).plan.orders[0])
+            audit.read_report(f"{agent}: {reason}")
+            await process.consult(DecideTurns(action="end", turns={agent: turn["id"]}, by="ann"))
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
@@ -173,8 +202,11 @@ class Books(WorkloadWithoutTotal):
             return
         case = self._case_of(letter.agent)
         first = case.plan.orders[0]
-        if case.plan.shape == "dropping":
-            case.audit.is_drop_reported |= checks.DROPPED_COMPENSATION.name in letter.reason
+        if isinstance(letter, Stopped) and checks.STANDING_SIDE_EFFECT.name in letter.reason:
+            if needless := case.audit.why_stop_is_needless(letter.reason):
+                raise Violation(INVARIANT, f"{letter.agent} has stopped although {needless}: {letter.reason}")
+            case.audit.is_drop_reported = True
+            process.cluster.probes.hit("books.stopped_with_effects")
             return
         if isinstance(letter, Stopped):
             if not (first.ending == "bounce" and self._must_persist(case.plan)):
@@ -182,7 +214,7 @@ class Books(WorkloadWithoutTotal):
             process.cluster.probes.hit("books.stopped")
             return
         may_run_out = first.ending in {"outage", "bounce"} and not self._must_persist(case.plan)
-        if not (may_run_out or first.ending == "rejected"):
+        if not may_run_out:
             raise Violation(INVARIANT, f"{letter.agent} has given up a turn that must finish: {letter.reason}")
         case.audit.gave_up(first)
         case.audit.read_report(f"{letter.agent}: {letter.reason}")
@@ -206,6 +238,8 @@ class Books(WorkloadWithoutTotal):
         for case in self._cases.values():
             first = case.plan.orders[0]
             cluster.probes.hit(f"books.{case.plan.shape}")
+            if first.cancel_ms is not None:
+                cluster.probes.hit(f"books.cleanup_{case.plan.cleanup}")
             if first.ending == "outage" and first.name in case.audit.payments and self._must_persist(case.plan):
                 cluster.probes.hit("books.outlasted_outage")
 
@@ -216,6 +250,8 @@ class Books(WorkloadWithoutTotal):
             for order in case.plan.orders:
                 # After a rollback, the cancellation may come before the schedule has sent anything.
                 may_be_skipped = case.plan.shape == SCHEDULE and order.route == "timer" and self._has_rolled_back()
+                if order.ending in {"rejected", "cancelled"} and case.plan.shape == "contest":
+                    may_be_skipped = order.name in self._acknowledged and order.agent in agents
                 if not (may_be_skipped or _has_finished(case, order, agents)):
                     text = f"{order.agent} ({case.plan.shape}) does not finish its orders"
                     return LivenessViolation(INVARIANT, text)

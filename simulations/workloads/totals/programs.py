@@ -6,8 +6,8 @@ Accounts may be overdrawn. Except for the shape ``cycle``, an account calls only
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from typing import Any, Final, cast
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -17,16 +17,21 @@ from participant import (
     CallFailed,
     CallTimeout,
     Context,
+    NotDone,
     Quantity,
     Rejected,
     Retry,
     WorkflowContext,
+    current,
     handler,
     keyed,
     value,
     workflow,
 )
 from participant.agents.failures.policies import Unhandled
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 OF_ACCOUNTS: Final = (
     *("send", "timer", "call", "two-calls", "call-in-step", "nested-call", "pull", "answer-decides", "rejected-call"),
@@ -42,12 +47,18 @@ OF_ACCOUNTS: Final = (
 )
 OF_WORKFLOWS: Final = (
     *("workflow-calls", "workflow-sends", "rejected-send", "workflow-saga", "workflow-is-dead-letter"),
-    *("calls-child", "starts-child", "rejected-child", "cancelled-child", "continued-child"),
+    *("refunds-by-hand", "calls-child", "starts-child", "rejected-child", "cancelled-child", "continued-child"),
 )
+MAY_BE_GIVEN_UP: Final = (
+    *("send", "timer", "call", "call-in-step", "nested-call", "pull", "answer-decides", "rejected-call"),
+    *("callee-fails", "saga", "workflow-saga"),
+)
+"""The shapes that are also rejected, or cancelled at any moment."""
 OF_USERS: Final = ("fund", "rejected-input")
 UNCERTAIN: Final = ("commit-before-call", "commit-after-call", "abandons-dead-letter")
 """The only shapes that may cause a doubt."""
 _RETRY: Final = Retry(attempts=20, backoff=Backoff(first=0.1, factor=1))
+_ENDLESS: Final = Retry(attempts=10_000, backoff=Backoff(first=0.3, factor=1))
 _LONG: Final = 3_600
 
 
@@ -117,6 +128,8 @@ class Order(msgspec.Struct, frozen=True):
     to: str
     cents: int
     pause: float
+    is_rejected: bool = False
+    """An account rejects it after it has moved the money."""
 
 
 class UncertainOrder(Order, frozen=True):
@@ -196,7 +209,10 @@ class Account(Agent, kind="account"):
         else:
             received = await _pay(ctx, order)
             self.balance += received - order.cents
-        await _pause(ctx, order.pause / 2)
+        with _finishing_once_repaired(ctx):
+            await _pause(ctx, order.pause / 2)
+            if order.is_rejected:
+                raise Rejected("the customer has no licence")
 
     @handler
     async def on_uncertain_order(self, ctx: Context, order: UncertainOrder) -> None:
@@ -292,7 +308,8 @@ class Relay(Agent, kind="relay"):
     @handler
     async def on_forward(self, ctx: Context, forward: Forward) -> None:
         await _call(ctx, forward.to, Deposit(forward.cents))
-        await ctx.sleep(0.3)
+        with _finishing_once_repaired(ctx):
+            await ctx.sleep(0.3)
 
     @handler
     def on_open_escrow(self, ctx: Context, request: OpenEscrow) -> None:
@@ -363,6 +380,13 @@ async def transfer(ctx: WorkflowContext, order: Order) -> None:
             await ctx.sleep(pause)
             _fail(ctx, 0, order.name if order.shape == "workflow-is-dead-letter" else "")
             await _call(ctx, to, Deposit(cents))
+        case "refunds-by-hand":
+            try:
+                await _call(ctx, to, Deposit(cents, is_rejected=True))
+            except Rejected:
+                await ctx.step(_open_refund, order.name, idempotent=True, retry=_ENDLESS)
+                await _call(ctx, order.source, Deposit(cents))
+            return
         case "workflow-sends":
             ctx.send(to, Deposit(cents, pause))
         case "rejected-send":
@@ -395,6 +419,25 @@ async def transfer(ctx: WorkflowContext, order: Order) -> None:
         case _:
             raise AssertionError(order.shape)
     await ctx.sleep(pause)
+
+
+async def _open_refund(name: str) -> None:
+    """Fail until the workflow has been cancelled, and an operator has retried its dead letter."""
+    agent = cast("Any", current().host.agent)
+    if not agent.is_repaired(f"transfer/{name} has"):
+        agent.wants_cancellation()
+        raise NotDone("the refund service is down")
+
+
+@contextmanager
+def _finishing_once_repaired(ctx: Context) -> Iterator[None]:
+    """Stand for the deploy that follows a stop: the handler then commits instead of being rejected or cancelled."""
+    try:
+        yield
+    except (Rejected, asyncio.CancelledError) as ending:
+        is_given_up = isinstance(ending, Rejected) or ctx.cancelled
+        if not (is_given_up and cast("Any", ctx.host.agent).is_repaired(f"{ctx.self_id} has stopped")):
+            raise
 
 
 async def _book_and_compensate(ctx: Context, order: Order) -> None:

@@ -1,5 +1,7 @@
 """Assembles the `totals` workload: users who place orders, an operator who retries dead letters, and the oracle.
 
+Some orders are rejected, or cancelled at any moment. If that stops an agent, the operator repairs and resumes it.
+
 The oracle knows the true total without the product's rules: an account adds to its field `funded` in the very turn in
 which money enters the bank. Once all work has ended, the balances must equal that sum, which proves the bank right.
 """
@@ -16,6 +18,7 @@ from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.messaging.messages import MessageRegistry
 from participant.clients.totals import total_document
 from participant.rules.cut import CutSeries, Reads
+from protocol import checks
 from protocol.epochs.stored import read_outline
 from protocol.errors import SnapshotError
 from protocol.offline.reader import EpochReader
@@ -73,12 +76,23 @@ class Totals(WorkloadWithoutTotal):
             shape = random.pick(shapes)
             self._inputs |= _inputs_for(shape, str(number), random)
             cluster.probes.hit(f"totals.{shape}")
+        self._cancellations: dict[str, str] = {}
+        """Token -> the agent at which a user will cancel that input."""
+        self._give_some_up(stream(self.options.seed, "totals endings"))
         cluster.trace.note(0, "users", "Plan", repr(self._inputs))
         self._failures: set[str] = set()
         """The reasons of all dead letters so far. A rollback may bring any of them back."""
         self._repaired: set[str] = set()
         self._series: CutSeries | None = None
         self._unsettled = "no epoch has committed"
+
+    def _give_some_up(self, random: Prng) -> None:
+        for token, (agent, order) in self._inputs.items():
+            if isinstance(order, Order) and order.shape in programs.MAY_BE_GIVEN_UP:
+                ending = random.pick(("", "rejected", "cancelled", "cancelled"))
+                self._inputs[token] = agent, msgspec.structs.replace(order, is_rejected=ending == "rejected")
+                if ending == "cancelled":
+                    self._cancellations[token] = agent
 
     def patch(self, stack: ExitStack) -> None:
         stack.enter_context(self._forms.following_commits())
@@ -93,6 +107,7 @@ class Totals(WorkloadWithoutTotal):
         created: Any = next(cls for cls in programs.CLASSES if cls.kind == agent.partition("/")[0])(agent)
         # As an attribute, the set would be state that changes without being saved, which is refused.
         created.is_repaired = lambda defect: any(defect in reason for reason in self._repaired)
+        created.wants_cancellation = lambda: self._cancellations.setdefault(agent.partition("/")[2], agent)
         return cast("Agent", created)
 
     def begin(self, process: ParticipantProcess) -> None:
@@ -103,20 +118,34 @@ class Totals(WorkloadWithoutTotal):
     async def _use(self, process: ParticipantProcess) -> None:
         """Place each order, and repair each defect, after a random time."""
         while True:
-            with suppress(SnapshotError):  # the participant is leaving or being restored
+            with suppress(SnapshotError, TimeoutError):  # the participant is leaving or being restored
                 for token, (agent, message) in list(self._inputs.items()):
                     is_due = process.cluster.healing or self._random.chance(1, 6)
                     if is_due and process.member and process.machine.router.is_here(agent):
                         await process.submit(agent, message, token)
                         self._inputs.pop(token, None)
+                await self._cancel_some(process)
                 if self._failures and process.member and self._random.chance(1, 4):
                     self._repaired |= self._failures
                     await process.participant.retry_dead_letters(timeout=1)
+                for agent in process.participant.stopped if process.member else ():
+                    self._repaired.add(f"{agent} has stopped")
+                    await process.participant.resume_agent(agent, timeout=1)
             await asyncio.sleep(_POLL_SECONDS)
+
+    async def _cancel_some(self, process: ParticipantProcess) -> None:
+        for token, agent in list(self._cancellations.items()):
+            is_here = process.member and process.machine.router.is_here(agent)
+            if is_here and token not in self._inputs and self._random.chance(1, 2):
+                await asyncio.sleep(self._random.below(200) / 1000)
+                await process.participant.cancel(agent, token, timeout=1)
+                self._cancellations.pop(token, None)
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
         if isinstance(letter, DeadLettered):
             self._failures.add(letter.reason)
+        elif isinstance(letter, Stopped) and checks.STANDING_SIDE_EFFECT.name in letter.reason:
+            process.cluster.probes.hit("totals.stopped_with_effects")
         else:
             super().on_dead_letter(process, letter)
 

@@ -44,7 +44,8 @@ async def test_it_moves_to_the_loop_once_and_its_change_is_made_once(tmp_path, n
         async with start(audit, local=tmp_path, durability="turn") as team:
             for _ in range(2):
                 assert await team.call("desk/ann", Say("hi"), timeout=60) == "ok, audited"
-    assert len(starts) == 3
+    moves = need != "context"  # the context works in a thread too
+    assert len(starts) == 2 + moves
 
 
 async def test_it_does_not_move_if_that_would_repeat_a_tool(tmp_path):

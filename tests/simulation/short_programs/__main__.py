@@ -35,6 +35,9 @@ def main() -> int:
             has_differences = True
             print(differences, flush=True)
     _print_counts(counts)
+    if not options.only:
+        for form in ("account", "bare"):
+            print(f"{form}, rejected or cancelled: {tables.count_endings(form)}")
     return int(has_differences)
 
 

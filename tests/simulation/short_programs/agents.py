@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from cleancut import Agent, Context, Rejected, WorkflowContext, handler, value, workflow
 from tests.simulation.short_programs.faults import Kind
-from tests.simulation.short_programs.programs import Done, GiveBack, Note, Take, run_program
+from tests.simulation.short_programs.programs import Done, GiveBack, Note, Quote, Take, run_program
 from tests.simulation.short_programs.world import world
 
 
@@ -71,6 +71,7 @@ class Peer(Agent, kind="peer"):
     async def on_take(self, ctx: Context, take: Take) -> None:
         here = world()
         point = f"take{take.number}"
+        here.begun_takes.add(point)
         if here.peer_has_paid and not self.has_paid:
             here.peer_was_passed = True
         if here.injector.lasts(Kind.REFUSED, point):
@@ -85,6 +86,11 @@ class Peer(Agent, kind="peer"):
             if not ctx.cancelled:
                 raise
         self.effects = (*self.effects, take.number)
+
+    @handler
+    async def on_quote(self, ctx: Context, quote: Quote) -> int:
+        await world().injector.pause(f"quote{quote.number}", Kind.CRASH, Kind.CANCEL)
+        return len(self.effects)
 
     @handler
     async def on_give_back(self, ctx: Context, order: GiveBack) -> None:

@@ -21,6 +21,8 @@ class Bank:
         self.requests = 0
         self.unanswered: set[str] = set()
         """The point of each request whose caller cannot know the outcome."""
+        self.begun: set[str] = set()
+        """The point of each payment that has been requested."""
         self._injector = injector
         self._tokens: set[str] = set()
         self._refusals_left = 0
@@ -28,6 +30,7 @@ class Bank:
     async def pay(self, operation: str, entry: int, token: str = "") -> None:
         """Pay once for each token, or at each request if there is none."""
         point = f"{operation}{entry}"
+        self.begun.add(point)
         self._connect(point)
         is_repeat = token in self._tokens
         if not is_repeat and self._injector.lasts(Kind.REFUSED, point):

@@ -1,7 +1,7 @@
 """Enumerates the cases: each program without a fault, then with each fault that its run has offered, and so on.
 
 A case is left out if its first action alone, with the same faults, never gets past that action. Its run would be the
-same as the shorter one.
+same as the shorter one. Rejections and cancellations are never left out, since what follows decides about their end.
 """
 
 import itertools
@@ -84,5 +84,5 @@ def explore(part: Part) -> dict[Case, Result]:
         return alone
     get_past = [case.faults for case, result in alone.items() if result.has_reached_end]
     on_the_way = {faults[:end] for faults in get_past for end in range(len(faults) + 1)}
-    end_early = {case.faults for case in alone} - on_the_way
+    end_early = {case.faults for case in alone if not any(fault.gives_up for fault in case.faults)} - on_the_way
     return dict(pair for actions in part.programs() for pair in runs_of(Case(part.form, actions), end_early))

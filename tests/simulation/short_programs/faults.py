@@ -50,6 +50,11 @@ class Fault(NamedTuple):
     def __str__(self) -> str:
         return f"{self.kind}@{self.point}"
 
+    @property
+    def gives_up(self) -> bool:
+        """Whether it cancels or rejects the turn. A callee's refusal is a rejection, unless the program catches it."""
+        return self.kind in {Kind.CANCEL, Kind.REJECT} or (self.kind == Kind.REFUSED and self.point.startswith("take"))
+
 
 class Injector:
     """Fires the faults of one run, in order."""

@@ -37,6 +37,7 @@ class Outcome:
     has_unanswered_request: bool = False
     """Whether the bank has left a request without an answer."""
     has_unanswered_call: bool = False
+    has_started_after_cancellation: bool = False
     was_passed_by_call: bool = False
     peer_has_paid: bool = False
     peer_was_passed: bool = False
@@ -48,17 +49,18 @@ class Verdict(StrEnum):
     # The turn waits for a person, with a reason.
     IN_DOUBT = "waits: unknown outcome"
     HALF_DONE = "waits: half done"
-    DROPPED_SEND = "waits: its end would drop a send"
+    STANDING = "waits: its side effects stand"
     ACTED_CYCLE = "waits: all turns of a cycle have acted"
 
     # The books are wrong, because the program or a person has given something up.
-    REJECTED = "gap: rejected after acting"
-    CANCELLED = "gap: cancelled after acting"
+    ENDED_WORKFLOW = "gap: a workflow has ended after acting"
     DEAD_LETTER = "gap: dead letter after acting"
     OWN_RETRY = "gap: its own retry= gave up"
     OWN_TIMEOUT = "gap: its own timeout gave up"
 
     # Cleancut is at fault.
+    DROPPED = "WRONG: dropped while its side effects stand"
+    LATE_START = "WRONG: started a side effect after its cancellation"
     CAUGHT = "WRONG: caught an unknown outcome"
     PASSED = "WRONG: a call passed a turn that had acted"
     NEEDLESS_STOP = "WRONG: needless stop"
@@ -74,18 +76,13 @@ class Verdict(StrEnum):
         return self.startswith("WRONG")
 
 
-_GIVEN_UP = {
-    Ending.REJECTED: Verdict.REJECTED,
-    Ending.CANCELLED: Verdict.CANCELLED,
-    Ending.DEAD_LETTER: Verdict.DEAD_LETTER,
-}
-
-
 def judge(case: Case, outcome: Outcome) -> Verdict:
     """Return the verdict. If several apply, a wrong one comes first, so that no gap hides it."""
     verdicts = [_of_repeats(case, number, count) for number, count in enumerate(outcome.effects) if count not in {0, 1}]
     if outcome.peer_was_passed:
         verdicts.append(Verdict.PASSED)
+    if outcome.has_started_after_cancellation:
+        verdicts.append(Verdict.LATE_START)
     committed = outcome.reports[0].believed if outcome.reports else ()
     if outcome.booked not in {None, committed}:
         verdicts.append(Verdict.FALSE_BELIEF)
@@ -135,10 +132,14 @@ def _of_beliefs(case: Case, outcome: Outcome) -> list[Verdict]:
 
 def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
     has_acted = any(outcome.effects)
-    if has_acted and is_saga(case.actions) and outcome.ending in {Ending.REJECTED, Ending.CANCELLED}:
-        return Verdict.NOT_COMPENSATED
-    if outcome.ending in _GIVEN_UP:
-        return _GIVEN_UP[outcome.ending] if has_acted else Verdict.RIGHT
+    if outcome.ending in {Ending.REJECTED, Ending.CANCELLED}:
+        if not has_acted:
+            return Verdict.RIGHT
+        if is_saga(case.actions):
+            return Verdict.NOT_COMPENSATED
+        return Verdict.ENDED_WORKFLOW if case.form == "flow" else Verdict.DROPPED
+    if outcome.ending == Ending.DEAD_LETTER:
+        return Verdict.DEAD_LETTER if has_acted else Verdict.RIGHT
     if outcome.ending == Ending.PARKED:
         return Verdict.IN_DOUBT if outcome.has_unanswered_request else Verdict.NEEDLESS_STOP
     if outcome.ending == Ending.DEADLOCKED:
@@ -146,17 +147,14 @@ def _of_unfinished(case: Case, outcome: Outcome) -> Verdict:
     # Only a refusal lasts, or the loss of the money. All other faults are over long before the run ends.
     cannot_finish = outcome.was_passed_by_call or any(fault.kind == Kind.REFUSED for fault in case.faults)
     may_have_acted = has_acted or outcome.has_unanswered_request or outcome.has_unanswered_call
+    # A saga must compensate instead. A cancelled callee answers, so a call without an answer is no reason.
+    stands = (has_acted or outcome.has_unanswered_request) and not is_saga(case.actions)
+    if outcome.ending == Ending.STOPPED and stands and any(fault.gives_up for fault in case.faults):
+        return Verdict.STANDING
     if outcome.ending in {Ending.STOPPED, Ending.RETRYING} and cannot_finish and may_have_acted:
         return Verdict.HALF_DONE
     if outcome.ending == Ending.STOPPED:
-        return Verdict.DROPPED_SEND if _would_drop_send(case, outcome) else Verdict.NEEDLESS_STOP
+        return Verdict.NEEDLESS_STOP
     if outcome.ending in {Ending.RETRYING, Ending.RUNNING}:
         return Verdict.NEVER_ENDS
     return Verdict.VANISHED
-
-
-def _would_drop_send(case: Case, outcome: Outcome) -> bool:
-    """Whether the turn is rejected or cancelled after a send that may compensate for an earlier effect."""
-    is_given_up = any(fault.kind in {Kind.REJECT, Kind.CANCEL} for fault in case.faults)
-    sends = [number for number, action in enumerate(case.actions) if action == "send"]
-    return is_given_up and any(any(outcome.effects[:number]) for number in sends)

@@ -13,7 +13,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from cleancut import Context, DidNotHappen, NotDone, Rejected, Retry, Saga, StepFailed
+from cleancut import Context, DidNotHappen, NotDone, Rejected, Retry, Saga, StepFailed, current
 from tests.simulation.short_programs.faults import CYCLES, Kind
 from tests.simulation.short_programs.world import world
 
@@ -27,6 +27,11 @@ DENIALS = (NotDone, StepFailed, Rejected)
 
 @dataclass
 class Take:
+    number: int
+
+
+@dataclass
+class Quote:
     number: int
 
 
@@ -99,6 +104,18 @@ async def resolved_step(ctx: Context, number: int) -> None:
     await ctx.step(pay, number, resolve=find)
 
 
+async def nested_step(ctx: Context, number: int) -> None:
+    await ctx.step(check_out, number, idempotent=True)
+
+
+async def check_out(number: int) -> None:
+    await current().step(pay, number, idempotent=True)
+
+
+async def quote(ctx: Context, number: int) -> None:
+    await ctx.call(PEER, Quote(number))
+
+
 async def timed_step(ctx: Context, number: int) -> None:
     """Charge a card within a time limit, or else send an invoice."""
     try:
@@ -154,7 +171,9 @@ ACTIONS = {
     "plain": Action(plain_step),
     "resolved": Action(resolved_step),
     "timed": Action(timed_step),
+    "nested": Action(nested_step),
     "call": Action(call),
+    "quote": Action(quote, has_effect=False),
     "idempotent?": Action(idempotent_step, catches=(Exception,)),
     "idempotent?NotDone": Action(idempotent_step, catches=(NotDone,)),
     "plain?": Action(plain_step, catches=(Exception,)),

@@ -110,7 +110,10 @@ class _Run:
             caused.set()
 
     async def _cancel(self) -> None:
+        begun = self._world.begun
         was_found = await self._cluster.cancel(self._agent, self._agent)
+        if was_found and not self._was_cancelled:
+            self._world.begun_before_cancellation = begun
         # The peer can reach its point after the caller has ended, and only an earlier fault makes it so late.
         is_first_fault = len(self._world.injector.fired) == 1
         assert was_found or not is_first_fault, "the cancellation has found no turn"
@@ -133,6 +136,7 @@ class _Run:
             booked=self._field(self._agent, "believed") if has_books else None,
             has_unanswered_request=bool(world.bank.unanswered),
             has_unanswered_call=bool(world.unanswered_calls),
+            has_started_after_cancellation=world.begun_before_cancellation not in (None, world.begun),
             was_passed_by_call=world.was_passed_by_call,
             peer_has_paid=world.peer_has_paid,
             peer_was_passed=world.peer_was_passed,

@@ -4,9 +4,13 @@
 """
 
 import difflib
+from collections import Counter
 from pathlib import Path
+from typing import NamedTuple
 
 from tests.simulation.short_programs.enumeration import PARTS, Part
+from tests.simulation.short_programs.faults import Fault, Kind
+from tests.simulation.short_programs.oracle import Verdict
 from tests.simulation.short_programs.runner import Result
 from tests.simulation.short_programs.world import Case
 
@@ -62,6 +66,31 @@ def read(path: Path) -> Blocks:
 
 def write(path: Path, blocks: Blocks) -> None:
     path.write_text("".join(f"{line}\n" for heading, rows in blocks.items() for line in (heading, *rows)), "utf-8")
+
+
+class Endings(NamedTuple):
+    """What has become of the runs with a rejection or a cancellation."""
+
+    runs: int
+    silently_wrong: int
+    justified_stops: int
+    needless_stops: int
+    late_starts: int
+
+
+def count_endings(form: str) -> Endings:
+    """Count them in the stored tables of one form."""
+    blocks = (rows for path in FOLDER.glob(f"*.{form}.txt") for rows in read(path).values())
+    rows = (row.strip().split(" | ") for rows in blocks for row in rows)
+    verdicts = Counter(Verdict(verdict) for faults, verdict, _ in rows if _gives_up(faults))
+    needless, late = verdicts[Verdict.NEEDLESS_STOP], verdicts[Verdict.LATE_START]
+    wrong = sum(count for verdict, count in verdicts.items() if verdict.is_wrong) - needless - late
+    return Endings(verdicts.total(), wrong, verdicts[Verdict.STANDING], needless, late)
+
+
+def _gives_up(faults: str) -> bool:
+    parts = (fault.partition("@") for fault in faults.split() if "@" in fault)
+    return any(Fault(Kind(kind), point).gives_up for kind, _, point in parts)
 
 
 def differences(golden: Blocks, found: Blocks) -> str:

@@ -35,10 +35,11 @@ def finished(count: int, *reports: Done, **facts) -> Outcome:
         (finished(1, NOT_PAID, was_passed_by_call=True), Verdict.PASSED),
         (finished(1, PAID, peer_was_passed=True), Verdict.PASSED),
         (Outcome(Ending.REJECTED, (0,)), Verdict.RIGHT),
-        (Outcome(Ending.REJECTED, (1,)), Verdict.REJECTED),
+        (Outcome(Ending.REJECTED, (1,)), Verdict.DROPPED),
         (Outcome(Ending.REJECTED, (2,)), Verdict.TWICE),
-        (Outcome(Ending.REJECTED, (1,), booked=(0,)), Verdict.FALSE_BELIEF),
-        (Outcome(Ending.CANCELLED, (1,)), Verdict.CANCELLED),
+        (Outcome(Ending.REJECTED, (0,), booked=(0,)), Verdict.FALSE_BELIEF),
+        (finished(1, PAID, has_started_after_cancellation=True), Verdict.LATE_START),
+        (Outcome(Ending.CANCELLED, (1,)), Verdict.DROPPED),
         (Outcome(Ending.DEAD_LETTER, (1,)), Verdict.DEAD_LETTER),
         (Outcome(Ending.PARKED, (0,), has_unanswered_request=True), Verdict.IN_DOUBT),
         (Outcome(Ending.PARKED, (1,)), Verdict.NEEDLESS_STOP),
@@ -72,13 +73,20 @@ def test_a_fault_excuses_only_what_it_explains(action, fault, outcome, verdict):
 
 
 @pytest.mark.parametrize(
-    ("actions", "effects", "verdict"),
-    [(("plain", "send"), (1, 0), Verdict.DROPPED_SEND), (("send", "plain"), (0, 1), Verdict.NEEDLESS_STOP)],
+    ("form", "action", "outcome", "verdict"),
+    [
+        ("account", "plain", Outcome(Ending.STOPPED, (1,)), Verdict.STANDING),
+        ("bare", "plain", Outcome(Ending.STOPPED, (0,), has_unanswered_request=True), Verdict.STANDING),
+        ("bare", "plain", Outcome(Ending.STOPPED, (0,)), Verdict.NEEDLESS_STOP),
+        ("bare", "call", Outcome(Ending.STOPPED, (0,), has_unanswered_call=True), Verdict.NEEDLESS_STOP),
+        ("bare", "saga-plain", Outcome(Ending.STOPPED, (1,)), Verdict.NEEDLESS_STOP),
+        ("bare", "plain", Outcome(Ending.CANCELLED, (1,)), Verdict.DROPPED),
+        ("flow", "plain", Outcome(Ending.CANCELLED, (1,)), Verdict.ENDED_WORKFLOW),
+    ],
 )
 @pytest.mark.parametrize("kind", [Kind.REJECT, Kind.CANCEL])
-def test_a_turn_that_is_given_up_may_stop_its_agent_only_for_a_send_after_an_effect(kind, actions, effects, verdict):
-    case = Case("account", actions, (Fault(kind, "end"),))
-    assert judge(case, Outcome(Ending.STOPPED, effects)) == verdict
+def test_a_turn_that_is_given_up_stops_its_agent_only_if_a_side_effect_stands(kind, form, action, outcome, verdict):
+    assert judge(Case(form, (action,), (Fault(kind, "end"),)), outcome) == verdict
 
 
 @pytest.mark.parametrize(

@@ -48,10 +48,12 @@ def test_the_books_are_wrong_only_where_something_was_given_up():
     assert [verdict for verdict in all_verdicts() if verdict.is_wrong] == []
 
 
-def test_needless_stops_are_rare():
-    verdicts = all_verdicts()
-    # The sends of these programs compensate for nothing, so a stop for one is needless too.
-    assert verdicts[Verdict.NEEDLESS_STOP] + verdicts[Verdict.DROPPED_SEND] < verdicts.total() / 200
+@pytest.mark.parametrize("form", ["account", "bare"])
+def test_a_turn_that_is_given_up_is_never_dropped_with_its_side_effects(form):
+    endings = tables.count_endings(form)
+    assert endings.silently_wrong == endings.late_starts == 0
+    assert endings.needless_stops < endings.runs / 200
+    assert 0 < endings.justified_stops < endings.runs
 
 
 @pytest.mark.parametrize("form", ["account", "flow"])

@@ -28,11 +28,19 @@ class World:
     """Whether any run of the handler has got past its last action."""
     was_rejected: bool = False
     """Whether the handler has ended with `Rejected`."""
+    begun_takes: set[str] = field(default_factory=set)
+    begun_before_cancellation: set[str] | None = None
+    """None if no cancellation has found the turn."""
     was_passed_by_call: bool = False
     """Whether an attempt has found its account emptied by the call that closed a cycle."""
     peer_has_paid: bool = False
     peer_was_passed: bool = False
     """Whether the peer has handled a call on a state that lacked its own payment."""
+
+    @property
+    def begun(self) -> set[str]:
+        """The side effects that have started, without compensations."""
+        return self.bank.begun | self.begun_takes
 
 
 worlds: list[World] = []

@@ -29,8 +29,9 @@ from participant.agents.calls.errors import (
     Rejected,
 )
 from participant.agents.context import Context
-from participant.agents.failures import dropped_messages
+from participant.agents.failures.write_offs import note_reached
 from participant.agents.messaging.messages import too_long
+from participant.agents.replay.history import Standing
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.identity import encode_identity
 from participant.effects.entries import intent_digest
@@ -42,6 +43,7 @@ from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.replay.run import HandlerRun, run_of
 from protocol.calls import (
+    AWAIT_END,
     CALL,
     CANCELLED,
     MOVE_TYPE,
@@ -110,15 +112,20 @@ class CallRequests:
         # Phase 1: the request. From here on, the call has a journal entry.
         if not call.is_sent:
             request = await self._send_if_new(caller, run, operation, call, request)
-        dropped_messages.note_start(context, (CALL, request.type, 0, request.id))
+        note_reached(context, (CALL, request.type, 0, request.id))
 
         # Phase 2: what an earlier run saw here comes first: the reply to a read, a cancellation, or an error.
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(request))):
             self._writer.update_entry(caller, request.type, request.id, answer=decode_answer(recorded_reply))
-        if run.cancelling.holds(operation) and not context.cancelled:
+        note = decode_note(caller.entry(request.type, request.id).result)
+        # A child has its own rules, and a wait for its end changes nothing.
+        operation.awaits_callee = not (note.read or note.ends_with_wait or request.type == AWAIT_END)
+        awaits_outcome = operation.awaits_callee and run.cancelling.is_deferred
+        if run.cancelling.holds(operation) and not (context.cancelled or awaits_outcome):
             # The request is still sent: the callee may have started on it before a rollback, and may need to clean up.
             self._writer.cancel_calls(caller.host, [caller.entry(request.type, request.id)])
             await run.cancelling.hold(operation)
+            note = decode_note(caller.entry(request.type, request.id).result)
         run.last_request_id = request.id
         # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
         if (recorded := run.records.error_of(operation)) is not None and request.type != MOVE_TYPE:
@@ -126,7 +133,6 @@ class CallRequests:
             raise decode_error(recorded)
 
         # Phase 3: the wait, unless the entry has an outcome already.
-        note = decode_note(caller.entry(request.type, request.id).result)
         if not note.since and note.answer is not None and _may_be_sent_again(note.answer):
             # `attempt_failed` has cleared the time, so this is the retry of a dead letter, whose cause may be fixed.
             self.send(caller, call, context.within, request, read=False)
@@ -163,6 +169,9 @@ class CallRequests:
             request = await self._match_earlier_runs(run, operation, call, request)
             if call.is_sent:
                 return request
+        is_new = _has_never_left(run, request)
+        if is_new and run.cancelling.is_deferred and run.cancelling.holds(operation):
+            await run.cancelling.hold(operation)
         if not is_read:
             if caller.host.undone_effects is not None and self._steps is not None and not run.history.requests:
                 self._steps.undone.before_new_effect(context)  # side effects that a rollback has undone go first
@@ -171,7 +180,7 @@ class CallRequests:
             # the request leaves only after a sync of the same log.
             await run.store.persist(durable=not caller.host.state.logged)
             await run.store.record_beginning()
-        if context.cancelled and run.cancelling.holds(operation):
+        if (context.cancelled or (is_new and run.cancelling.is_deferred)) and run.cancelling.holds(operation):
             await run.cancelling.hold(operation)  # only the cleanup of a cancelled turn may make new calls
         self.send(caller, call, context.within, request, read=is_read)
         if run.workflow is not None:
@@ -363,6 +372,13 @@ class CallRequests:
                 read_failed = note.answer and note.answer.read and not note.answer.value
                 reread = {"answer": None, "read": True} if read_failed else {}
                 self._writer.update_entry(caller, name, request_id, entries=0, error="", sentence="", since=0, **reread)
+
+
+def _has_never_left(run: HandlerRun, request: Envelope) -> bool:
+    """Whether the records show that no earlier run has sent a request, so that its callee has nothing to clean up."""
+    history = run.history
+    has_all_records = run.store.ledger is not None and not run.context.host.unreachable_ledgers
+    return has_all_records and history.standing is Standing.OWN and request.id not in history.requests
 
 
 def _is_being_withdrawn(caller: CallingTurn, wait: Wait) -> bool:

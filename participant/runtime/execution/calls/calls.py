@@ -26,6 +26,7 @@ from participant.agents.calls.answers import value_of
 from participant.agents.calls.deadlocks import Prober, Wait, decode_probe
 from participant.agents.calls.journal import RequestIds
 from participant.agents.context import Context
+from participant.agents.failures.write_offs import write_off
 from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.hosting.host import AgentHost
 from participant.agents.replay.before_commit import SideEffect
@@ -53,7 +54,7 @@ from protocol.calls import (
     decode_note,
 )
 from protocol.envelope import Envelope
-from protocol.epochs.journal import FinishedStep
+from protocol.epochs.journal import FinishedStep, Position
 from protocol.errors import LimitExceeded
 from protocol.headers import CLEANUP, with_priority
 from protocol.ids import AgentId
@@ -64,7 +65,7 @@ from protocol.limits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Container, Coroutine
+    from collections.abc import Awaitable, Callable, Collection, Container, Coroutine
 
     from participant.agents.context import CallSettings
     from participant.agents.replay.lines import Line
@@ -136,6 +137,7 @@ class CallRunner:
         self.threads = ThreadBridge()
         self.streams = streams
         self.commit = commit
+        self.write_off = write_off
         self.exchanges = exchanges
         self.sleep = self.sleeps.sleep
         self.wait_task = environment.wait_task
@@ -242,6 +244,8 @@ class CallRunner:
         work: Work = partial(self.requests.await_reply, caller, context, operation, call, settings)
         if line is not None and run.exact is not None:
             work = run.exact.in_order(line, operation, work)
+        if workflow is not None and not settings.is_compensation and envelope.type != AWAIT_END:
+            work = workflow.compensations.watch(run, operation, f"a call of {envelope.target}", work)
         if workflow is not None and settings.ends_with_wait:
             send_request = partial(self.requests.send, caller, call, "", envelope, read=False)
             reply = partial(run.executor.execute, operation, work)
@@ -293,6 +297,10 @@ class CallRunner:
             positions = None if caller is None else caller.positions.get(context)
             unreached = (positions or RequestIds(host, context.turn_id)).unclaimed
         self.writer.cancel_calls(host, entries, unreached)
+
+    def cancel_requests(self, context: Context, calls: Collection[Position]) -> None:
+        journal = context.host.journals.get(context.turn_id, {})
+        self.writer.cancel_calls(context.host, [journal[position] for position in calls])
 
     async def wait_for_answer(self, context: Context, entry: FinishedStep, since: int, timeout_ns: int | None) -> None:
         """Wait until the entry of a workflow's child gets an answer."""

@@ -5,6 +5,11 @@ replayed up to where it stopped, so that its handler can clean up. Until the han
 call without a recorded outcome is blocked. After that, only the child tasks and threads that have not received it are
 blocked (`participant.runtime.execution.replay.children`).
 
+A cancellation does not interrupt a running side effect, or the turn would be dropped with it standing
+(`participant.agents.failures.dropped_turns`). A step's attempt ends, and a callee is cancelled and answers. The handler
+gets the result, and is cancelled at its next wait. If it returns or commits first, that turn stands. An attempt that
+fails is not repeated. Nothing waits inside a saga, which compensates, or in a chat, which commits.
+
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
 So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
 This also applies to a finished step if the handler received the cancellation instead of its outcome.
@@ -23,6 +28,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeGuard, cast
 
+from participant.agents.failures.side_effects import side_effects
 from participant.agents.hosting.cancelling import CANCELLATION, later_turns
 from participant.agents.replay.events import CancellationRequested, NestedRuns
 from participant.agents.steps.rules import (
@@ -119,6 +125,7 @@ class RunCancelling:
         self.event: Cancellation | None = None
         """The requested cancellation, if any. Only the handler's run has one, not the runs of its steps."""
         self._has_later_turns: bool | None = None
+        self._cancelled_requests: set[bytes] = set()
 
     @property
     def is_requested(self) -> bool:
@@ -151,6 +158,7 @@ class RunCancelling:
         sequencer = self._state.sequencer
         self.event = Cancellation(sequencer, self.interrupt, seen=seen)
         if not seen:
+            sequencer.cancel_callees = self.cancel_callees
             sequencer.report(CancellationRequested(self.event, self))
             sequencer.wake()
             self._store.load()
@@ -158,7 +166,6 @@ class RunCancelling:
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
-        self._state.is_cut_short = True
         self._host.caller.interrupt(self._context)
         self._state.sequencer.children.cancelled()
         for owner, operation in list(self._open_calls()):
@@ -172,6 +179,70 @@ class RunCancelling:
         for inner in runs:
             inner.sequencer.children.cancelled(*filter(None, [inner.handler]))
             runs += inner.step_runs
+
+    # --- running side effects -----------------------------------------------------------------------------------------
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the turn's cancellation is pending, and waits for the running side effects."""
+        top = self._top
+        if top.event is None or top.event.seen or not top.waits_for_effects():
+            return False
+        history = top._state.sequencer.history
+        return history is not None and CANCELLATION not in history.ahead
+
+    def waits_for_effects(self) -> bool:
+        sagas = self._state.sagas
+        return not (self._context.is_conversation or (sagas is not None and sagas.open))
+
+    def has_acted(self) -> bool:
+        return bool(side_effects(self._host, self._context.turn_id))
+
+    def stands(self) -> bool:
+        """Whether the turn commits if its handler returns without having received the cancellation."""
+        return self.waits_for_effects() and (self._state.follows_commit or self.has_acted())
+
+    def is_acting(self) -> bool:
+        state = self._state
+        if state.has_returned and self.stands():
+            return True
+        if state.is_blocking and not state.sequencer.calls and self.has_acted():
+            return True  # its thread has no wait but its calls
+        return any(map(self._acts, self._own_calls()))
+
+    def _own_calls(self) -> list[Operation]:
+        return cast("list[Operation]", [*self._state.sequencer.calls.values()])
+
+    def _acts(self, operation: Operation) -> bool:
+        """Whether a call is a side effect that is running, or a step that is busy with one."""
+        if operation.task is None:
+            return False
+        inner = next((inner for inner in self._inner() if inner._state.step is operation.call), None)
+        if inner is not None and (nested := inner._own_calls()):
+            return any(inner._acts(call) or call.has_acted for call in nested)
+        if operation.parks:
+            return False
+        if operation.is_compensation and self._top._state.finishes_compensations:
+            return True
+        step = operation.step
+        return operation.awaits_callee or (step is not None and not step.pausing)
+
+    def review(self) -> None:
+        """Have the machine ask again whether a side effect is running. Call this when one may have stopped."""
+        if self._top.event is not None:
+            self._top._state.sequencer.changed()
+
+    def cancel_callees(self) -> None:
+        """Pass the cancellation on to each agent that the turn awaits, once."""
+        assert self._host.caller is not None, "turns have a scheduler"
+        finishing = self._state.finishes_compensations
+        awaited = (call for _, call in self._open_calls() if not (finishing and call.is_compensation))
+        requests = (operation.request for operation in awaited if operation.awaits_callee)
+        new = [request for request in requests if request is not None and request.id not in self._cancelled_requests]
+        self._cancelled_requests.update(request.id for request in new)
+        self._host.caller.cancel_requests(self._context, [(CALL, request.type, 0, request.id) for request in new])
+
+    # --- calls that are blocked ---------------------------------------------------------------------------------------
 
     def _is_ahead_of_replay(self) -> bool:
         """Whether this run's cancellation has to wait for more of the replay."""
@@ -197,6 +268,8 @@ class RunCancelling:
             return False
         if self.awaits_script and operation.call is not None and operation.call.repeatable:
             return False
+        if self.is_deferred and self._may_finish(operation):
+            return False
         if self.event is not None:
             return self.event.is_unaware(operation)
         enclosing = self._enclosing()
@@ -207,6 +280,13 @@ class RunCancelling:
             and self._state.sequencer.children.is_unaware(operation.task)
             and not self._is_released()
         )
+
+    def _may_finish(self, operation: Operation) -> bool:
+        """Whether a step still runs from an earlier run, or an operator has retried this compensation."""
+        if operation.is_compensation and self._top._state.finishes_compensations:
+            return True
+        step = operation.step
+        return step is not None and step.calling
 
     def _is_released(self) -> bool:
         """Whether the step of this run may proceed, because the cancelled handler waits for it."""
@@ -221,7 +301,10 @@ class RunCancelling:
         cancellation = self._top.event
         if cancellation is None or cancellation.seen or not isinstance(call, StepCall):
             return False
-        return spec_of(call.function).catches_up or call.position_id in self._records.nested.undone_callers
+        if spec_of(call.function).catches_up or call.position_id in self._records.nested.undone_callers:
+            return True
+        # Its inner side effects may all have ended. One that takes the token could start another by itself.
+        return self.is_deferred and call.idempotent and not (call.wants_token or call.repeatable)
 
     def catches_up(self, call: Call | None) -> bool:
         """Whether a step is called again before a pending cancellation, to replay the results of its nested steps."""
@@ -286,7 +369,7 @@ class RunCancelling:
         outer = self._outer
         if step is None or outer is None:
             return None
-        if not (self._context.cancelled or self._stands_for_handler(step)):
+        if not (self._context.cancelled or self._stands_for_handler(step) or self.is_deferred):
             return None
         return next(((outer, operation) for _, operation in outer._open_calls() if operation.call is step), None)
 
@@ -333,6 +416,16 @@ class RunCancelling:
         return CANCELLATION in history.ahead or (
             history.failures >= self._context.attempt and self._is_ahead_of_replay()
         )
+
+    @property
+    def can_be_postponed(self) -> bool:
+        """Whether the handler has received the cancellation, and has done nothing on which a replay must agree."""
+        event = self.event
+        return event is not None and event.seen and not (event.is_cleaning_up or self._state.follows_cleanup)
+
+    def postpone(self) -> None:
+        """Let the next run get the outcomes that are known by then, before it is cancelled."""
+        self._records.history.retract(CANCELLATION)
 
     def cancel_earlier(self) -> bool:
         """Make the next run receive the cancellation at this run's last wait. Return False if that is not possible."""

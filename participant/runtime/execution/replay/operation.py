@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     import asyncio
 
     from participant.agents.steps.rules import Call
-    from participant.runtime.execution.steps.compensations import Compensation
+    from participant.runtime.execution.steps.running import RunningStep
     from protocol.envelope import Envelope
     from protocol.epochs.journal import Position
 
@@ -21,8 +21,12 @@ class Operation(Waiter):
 
     hidden_error: Exception | None = None
     """If the operation raises this, its run's attempt ends, and the handler never sees the error."""
-    compensation: Compensation | None = None
-    """Set if it is a step that counts as one."""
+    step: RunningStep | None = None
+    """If it is a side effect: the execution that it waits for, or has waited for."""
+    awaits_callee = False
+    """Whether it waits for an agent that may act on its request."""
+    is_compensation = False
+    """See `participant.runtime.execution.workflows.compensations`."""
     is_early = False
     """Whether it waits for a recorded timeout that will probably cancel it (`participant.agents.replay.script`)."""
 

@@ -131,8 +131,6 @@ class HandlerRun(RunState):
 
         self.workflow: WorkflowRun | None = None
         """In a workflow's run: its errors, timeouts and children."""
-        self.is_blocking = False
-        """Whether the handler itself runs in a thread."""
         self.last_request_id = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
 

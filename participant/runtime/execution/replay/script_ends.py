@@ -22,6 +22,8 @@ async def finish_script(context: Context, handler: Awaitable[object]) -> None:
     try:
         try:
             await handler
+            if context.run is not None:
+                run_of(context).has_returned = True
         finally:
             if context.run is not None and context.run.sagas is not None:
                 await context.run.sagas.finish(sys.exception())  # the last lines may be those of its compensations

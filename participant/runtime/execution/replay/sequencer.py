@@ -15,6 +15,7 @@ from participant.agents.replay.events import (
     Abandoned,
     CallAwaited,
     CallStarted,
+    CancelCallees,
     Closed,
     Commit,
     Committed,
@@ -126,6 +127,8 @@ class Sequencer:
         """Calls that wait because the turn is cancelled."""
         self.cancelled = False
         """Whether the handler has received the cancellation."""
+        self.cancel_callees: Callable[[], None] | None = None
+        """Set when the cancellation is requested."""
         self._children: Children | None = None
         self._reaction_callbacks: list[Callable[[], None]] = []
         self._idle_polls = self._spins = 0
@@ -378,6 +381,9 @@ class Sequencer:
                 self._unstall(list(self.stalled))
             case ReleaseHeld(cancel):
                 self._release_held(cancel=cancel)
+            case CancelCallees():
+                assert self.cancel_callees is not None, "the turn is cancelled"
+                self.cancel_callees()
             case Commit():
                 commit, self.on_idle = self.on_idle, None
                 assert commit is not None, "the turn wants it"

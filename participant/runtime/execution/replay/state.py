@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.sequencer import Sequencer
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
-    from participant.runtime.execution.steps.compensations import Compensations
-    from participant.runtime.execution.workflows.given_up_steps import GivenUpSteps
     from participant.runtime.execution.workflows.receiving import Receiver
     from participant.runtime.execution.workflows.sending import Sender
 
@@ -58,14 +56,20 @@ class RunState:
         """In a workflow's run, sends its messages."""
         self.receiver: Receiver | None = None
         """In a workflow's run, receives its messages."""
-        self.given_up: GivenUpSteps | None = None
-        """Set in the run of a workflow with ``on_cancel="wait"``."""
+        self.may_overtake = False
+        """Set in the run of a workflow with ``on_cancel="abandon"``."""
         self.sagas: TurnSagas | None = None
         """Set by the run's first saga block."""
-        self.compensations: Compensations | None = None
-        """Set by the run's first step that starts while an error is being handled."""
-        self.is_cut_short = False
-        """Whether the handler has received a cancellation, or has ended with a rejection."""
+        self.finishes_compensations = False
+        """Whether an operator has retried a workflow whose hand-written compensation was given up."""
+        self.is_blocking = False
+        """Whether the handler itself runs in a thread."""
+        self.has_returned = False
+        """Whether the handler has returned, and only the end of its turn is left."""
+        self.has_late_results = False
+        """Whether a step's result has become known only after the handler had ended."""
+        self.is_dropped = False
+        """Whether the handler has ended with a rejection or a cancellation, so that its tasks may start nothing."""
 
         self.postponed = False
         """Whether `postpone` has aborted the run."""
@@ -148,7 +152,7 @@ class RunState:
             if self._parkings_caught > _PARKINGS_CAUGHT_MAX:
                 raise asyncio.CancelledError
             raise parking
-        if self.postponed or self.hidden_error is not None:
+        if self.postponed or self.is_dropped or self.hidden_error is not None:
             raise asyncio.CancelledError
 
     def cancel_if_over(self) -> None:

@@ -27,7 +27,7 @@ from participant.effects.entries import Kind
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.sagas.actions import Action, CallAction, StepAction
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
-from participant.runtime.execution.workflows.child_calls import CANCEL_ITERATIONS
+from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from protocol.errors import describe
 from protocol.history.records import COMPENSATED, COMPENSATING
 

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, cast
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
+from participant.agents.calls.changes import has_committed_changes, has_written_off
 from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, is_repairable
-from participant.agents.failures import half_done
+from participant.agents.failures import dropped_turns, half_done
 from participant.agents.failures.policies import with_note
 from participant.agents.hosting.cancelling import (
     CANCELLATION,
@@ -208,7 +209,9 @@ class Canceller:
             host.mailbox.extend(others)
             host.retries.discard(dropped_ids)
         for delivery in messages:
-            self._end(host, delivery, tuple(host.journals.get(delivery[0].turn_id, {}).values()), first=first)
+            turn_id = delivery[0].turn_id
+            steps = tuple(host.journals.get(turn_id, {}).values())
+            self._end(host, delivery, steps, first=first, changed=has_committed_changes(host, turn_id))
 
     def end_without_cleanup(self, host: AgentHost, rejected: Rejected, by: str) -> None:
         """Reject the next message for an operator, without running its handler. It must have no running turn."""
@@ -255,7 +258,7 @@ class Canceller:
         run = run_of(turn.context)
         host = context.host
         cancellation = run.cancelling.event
-        if cancellation is None or (error is None and cancellation.seen):
+        if cancellation is None or (error is None and (cancellation.seen or run.cancelling.stands())):
             return False
         parked = context.calls is not None and context.calls.parking is not None
         if isinstance(error, Exception) and not parked and run.cancelling.awaits_script:
@@ -272,11 +275,22 @@ class Canceller:
             cleaning_up = cleaning_up or cancellation.seen or (parked and not cancellation.came_late)
         if (parked or isinstance(error, Exception)) and (cleaning_up or run.cancelling.later_attempt_got_further()):
             return False
+        runs_again = not cancellation.seen and ((parked and cancellation.came_late) or run.cancelling.cancel_earlier())
+        if (
+            not runs_again
+            and run.has_late_results
+            and run.cancelling.can_be_postponed
+            and dropped_turns.must_stay(turn)
+        ):
+            run.cancelling.postpone()  # with those results the handler may return, or clean up
+            runs_again = True
+        if not runs_again and self._refuses_drop(turn, error, parked=parked):
+            return False
         try:
             host.state.rollback()
         except Exception:  # noqa: BLE001 - a user's restore(): `Turn.rollback` stops the agent
             return False
-        if not cancellation.seen and ((parked and cancellation.came_late) or run.cancelling.cancel_earlier()):
+        if runs_again:
             # The handler ended before the cancellation reached it. The next run receives it instead of the event that
             # parked this run, or at its last wait.
             turn.abandon()
@@ -284,6 +298,18 @@ class Canceller:
         if cancellation.seen and isinstance(error, Exception):
             log.warning("agent %s: %s was cancelled, and raised %s", host.id, turn.handler_name, describe(error))
         self._end_turn(host, turn)
+        return True
+
+    @staticmethod
+    def _refuses_drop(turn: Turn, error: BaseException | None, *, parked: bool) -> bool:
+        """Whether a cancelled turn stays, because its side effects stand."""
+        if parked:
+            return dropped_turns.stays_parked(turn)
+        if not dropped_turns.refuse_drop(turn, error):
+            return False
+        cancelling = run_of(turn.context).cancelling
+        if cancelling.can_be_postponed:
+            cancelling.postpone()  # an operator may settle a step, whose result the handler must then get
         return True
 
     def end_if_rejected(self, turn: Turn, error: BaseException) -> bool:
@@ -295,6 +321,8 @@ class Canceller:
             return False  # a rejection would lose the input
         # `on_start` cannot be rejected, since the agent cannot run without it.
         if rejected is None or host.in_lifecycle_turn or (calls is not None and calls.parking is not None):
+            return False
+        if dropped_turns.refuse_drop(turn, error):
             return False
         try:
             host.state.rollback()
@@ -325,21 +353,6 @@ class Canceller:
         context = turn.context
         steps = turn.steps_for_log()
         report = half_done.report(half_done.effects_of(host, turn.envelope))
-        if report:
-            if context.sends:
-                # Such a message is often meant to compensate for the side effect.
-                first, _ = context.sends[0]
-                report += (
-                    f". Its messages are not sent, such as {first.type} to {first.target}: compensate with ctx.call"
-                )
-            log.warning(
-                "agent %s: %s was %s. %s. That is harmless if it has compensated. "
-                "To keep its changes instead, call ctx.commit() first",
-                host.id,
-                turn.handler_name,
-                CANCELLED if rejected is None else REJECTED,
-                report,
-            )
         if host.undo is not None:
             host.undo.closing(context)
         retry_steps = None if rejected is None else retryable.journal_for_retry(host, turn)
@@ -349,10 +362,13 @@ class Canceller:
             host.end_questions(turn.envelope, TurnEnd.HANDLED, context)
         elif context.run is not None:
             self._withdraw(host, context.turn_id)
-        if context.run is not None:
-            run_of(context).is_cut_short = True
+        changed = (
+            turn.envelope.is_request and not has_written_off(context) and has_committed_changes(host, context.turn_id)
+        )
         host.end_calls(context, done=True)
-        self._end(host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps, report=report)
+        self._end(
+            host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps, report=report, changed=changed
+        )
 
     def _end(
         self,
@@ -365,6 +381,7 @@ class Canceller:
         retry_steps: tuple[FinishedStep, ...] | None = None,
         report: str = "",
         by: str = "",
+        changed: bool = False,
     ) -> None:
         from participant.runtime.execution.scheduling import retryable
 
@@ -387,6 +404,8 @@ class Canceller:
                 retry_steps is not None or (not steps and retryable.was_just_saved(host, message))
             ):
                 answer = replace(answer, retryable=True)
+            if changed:
+                answer = replace(answer, changed=True)
             sends.append(signal(host.id, target, ANSWER_TYPE, answer))
         elif rejected is not None and message.source not in {OUTSIDE, host.id} and self._can_notify(message.source):
             # The sender may be a running workflow. A total would take its send for one that was handled.

@@ -30,6 +30,7 @@ from participant.agents.steps.rules import Parking
 from participant.runtime.execution.calls.replacements import ReplacementGuard, has_sends
 from participant.runtime.execution.replay import script_ends
 from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.steps import given_up
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
 from participant.state.warn_once import warn_once
@@ -105,6 +106,7 @@ class Commits:
         # A handler that has restarted after a commit gets the more specific errors below.
         if has_sends(context) and (context.has_read_committed or not run.restarted):
             await self._replacements.before_sends(context)
+        await given_up.before_commit(context)
         if context.sends:
             await run.store.record_beginning()
         while True:

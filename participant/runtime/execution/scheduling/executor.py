@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection_in
+from participant.agents.calls.changes import with_changes
 from participant.agents.failures import half_done, overtaken
 from participant.agents.failures.deaths import verdict
 from participant.agents.failures.retries import Fired
@@ -34,6 +35,7 @@ from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.replay.script_ends import finish_script, require_script
 from participant.runtime.execution.scheduling.guarded_tasks import LoopGuard
 from participant.runtime.execution.scheduling.handler_tasks import HandlerTask, HandlerTasks
+from participant.runtime.execution.steps import given_up
 from participant.runtime.shared.user_code.exits import EXITS, contained
 from participant.runtime.shared.user_code.watch import WATCH
 from participant.state.fields import TURN_CONTEXT
@@ -247,6 +249,8 @@ class TurnExecutor:
                 finally:
                     if (run := turn.context.run) is not None and run.sagas is not None:
                         await run.sagas.finish(sys.exception())
+                if turn.context.run is not None:
+                    await given_up.before_commit(turn.context)
                 if has_sends(turn.context):
                     await self._calls.replacements.before_sends(turn.context)
             except EXITS as error:
@@ -254,7 +258,7 @@ class TurnExecutor:
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the user's code: its failure policy decides
             # If the turn is still open, the handler has cancelled itself, or something that it awaited was cancelled.
             # That is a failure like any other.
-            await self._failures.learn_effects(turn)
+            await self._failures.learn_effects(turn, error)
             outside.run(self._finish, scheduled, turn, error)
         except BaseException as error:
             self._ends_participant(scheduled.host, turn, error)
@@ -319,6 +323,8 @@ class TurnExecutor:
         effects = entry_after_commit(run, inherited)
         effects = overtaken.with_written_keys(host, turn.envelope, effects)
         effects = with_trace(turn.context, effects)
+        if turn.envelope.is_request:
+            effects = with_changes(turn.context, effects)
         run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), handler_continues=True)

@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection_in
-from participant.agents.failures import dropped_messages, half_done
+from participant.agents.calls.errors import is_repairable
+from participant.agents.failures import dropped_turns, half_done
 from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
 from participant.agents.failures.undone_first import SetAside
 from participant.effects.parked import Parked
 from participant.runtime.execution.replay.resumed_cleanup import error_if_cleanup_missed
 from participant.runtime.execution.replay.run import existing_run, run_of
+from participant.runtime.execution.scheduling.last_outcomes import learn_last_outcomes
 from participant.runtime.shared.user_code.tracebacks import traceback_of
 from protocol.errors import LocalProtocolError, NoHost, SnapshotError
 from protocol.limits import TRACEBACKS_MAX
@@ -87,34 +89,38 @@ class FailedTurns:
         if turn.context.run is not None:
             error = error_if_cleanup_missed(run_of(turn.context), error)
             error = self._cancelling.final_if_cleaned_up(turn, error)
-            error = dropped_messages.check_cancellation(turn, error) or error
             if self._cancelling.end_if_cancelled(turn, error):
                 return
         calls = turn.context.calls
         if calls is not None and calls.truth_tests and rejection_in(error) is not None:
             calls.fail_if_not_awaited(scheduled.host.id)  # a rejection is final, like a commit
             error = calls.broken or error
-        if rejection_in(error) is not None:
-            error = dropped_messages.check_rejection(turn) or error
-        if self._cancelling.end_if_rejected(turn, error):
+        if turn.refused_drop is None and self._cancelling.end_if_rejected(turn, error):
             return
+        if turn.refused_drop is not None:
+            error = turn.refused_drop
         if calls is not None and isinstance(calls.parking, SetAside):
             self._set_aside(scheduled.host, turn, error)
         else:
             self._apply_failure_policy(scheduled, turn, error)
 
-    async def learn_effects(self, turn: Turn) -> None:
-        """Before a turn fails, wait until the effect ledger shows whether it had acted before a crash."""
+    async def learn_effects(self, turn: Turn, error: BaseException) -> None:
+        """Before a turn fails or is dropped, wait until it is known what it has done, also before a crash."""
         host = turn.context.host
         run = existing_run(turn.context)
         is_postponed = run is not None and run.postponed
-        if self._steps is None or host.turn is not turn or is_postponed or half_done.knows_effects(host):
+        if host.turn is not turn or is_postponed:
             return
-        run_of(turn.context).sequencer.close()  # the handler's other tasks must start nothing meanwhile
         # A cancellation means that the turn was abandoned, and an error that the participant is ending.
         with suppress(asyncio.CancelledError, SnapshotError):
-            while host.turn is turn and not half_done.knows_effects(host):
-                await self._steps.histories.wait_earlier(host, turn.envelope.turn_id)
+            if self._steps is not None and not _knows_effects(turn, self._steps):
+                run_of(turn.context).sequencer.close()  # the handler's other tasks must start nothing meanwhile
+                while host.turn is turn and not _knows_effects(turn, self._steps):
+                    await self._steps.histories.wait_earlier(host, turn.envelope.turn_id)
+            if host.turn is turn and _would_be_dropped(turn, error):
+                run = run_of(turn.context)
+                run.store.load()
+                await learn_last_outcomes(run, self._steps, self._calls)
 
     def wait_for_ledger(self, scheduled: ScheduledAgent) -> None:
         """Try an agent's next message again once its ledger entries are loaded."""
@@ -208,3 +214,22 @@ class FailedTurns:
         self._listener.turn_failed(outcome)
         if isinstance(outcome, DeadLettered) and outcome.message.is_call:
             self._calls.notices.dead_lettered(host, outcome)
+
+
+def _knows_effects(turn: Turn, steps: StepRunner) -> bool:
+    host = turn.context.host
+    if dropped_turns.applies_to(turn):
+        return steps.histories.earlier(host, turn.envelope.turn_id) is not None
+    return half_done.knows_effects(host)
+
+
+def _would_be_dropped(turn: Turn, error: BaseException) -> bool:
+    """Whether a turn that may have side effects ends with a rejection or a cancellation."""
+    context = turn.context
+    calls = context.calls
+    if calls is not None and (calls.parking is not None or calls.broken is not None):
+        return False
+    is_cancelled = context.cancelled and isinstance(error, asyncio.CancelledError)
+    is_rejected = rejection_in(error) is not None and not (is_repairable(error) and context.keeps_repairable)
+    may_have_acted = calls is not None or bool(context.host.journals.get(context.turn_id))
+    return (is_cancelled or is_rejected) and may_have_acted and dropped_turns.applies_to(turn)

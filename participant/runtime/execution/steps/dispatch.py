@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
 
+from participant.agents.calls.errors import Rejected
 from participant.agents.context import Context
-from participant.agents.failures import dropped_messages
 from participant.agents.failures.failed_steps import next_round, round_of
 from participant.agents.failures.side_effects import is_side_effect
+from participant.agents.failures.write_offs import note_reached
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.replay.binding import Moment
@@ -171,7 +172,8 @@ class Dispatcher:
                 try:
                     await (self._execute(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
                 except StepSuspended:
-                    state.claimed = None  # it stopped before an attempt, so it goes back to the gate
+                    state.claimed = operation.step = None  # it stopped before an attempt, so it goes back to the gate
+                    run.cancelling.review()
                 except StepUndecided as undecided:
                     if not await is_settled_meanwhile(run, operation, undecided, self._ledger):
                         raise
@@ -230,6 +232,17 @@ class Dispatcher:
         entry = await self._entry(token)
         return entry is not None and entry.state is not State.RELEASED
 
+    async def last_outcome(self, context: Context, position: Position) -> Entry | RunningStep | None:
+        """Return a step of a turn's run if it is still running, and otherwise its ledger entry."""
+        host = context.host
+        token = self.token_at(host, context, position, 0)
+        taken_over = run_of(context).records.step_ids.get(position) or run_of(context).calls.reached.get(position)
+        if taken_over and taken_over != token:
+            token = taken_over
+        elif number := round_of(host.journals.get(context.turn_id, _NO_JOURNAL), position):
+            token = round_token(token, number)
+        return self._running.by_token.get(token) or await self._entry(token)
+
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def _locate(self, state: _CallState) -> None:
@@ -254,7 +267,7 @@ class Dispatcher:
             state.token = call.position_id = self.token_at(host, context, position, 0)
             state.calls.tokens[call.position_id] = None
         state.calls.asked.add(position)
-        dropped_messages.note_start(context, position)
+        note_reached(context, position, call.position_id)
 
     async def _require_earlier_calls(self, state: _CallState) -> None:
         """Hold a new side effect until the replay has made the agent calls of earlier runs, which it might replace."""
@@ -274,6 +287,8 @@ class Dispatcher:
         state.calls.tokens[call.position_id] = None
         state.facts = self._new_facts(state)
         state.claimed = None
+        if not call.repeatable and state.run.cancelling.is_requested:
+            state.operation.step = self._running.by_token.get(state.token)  # an earlier run may have started it
         state.facts.spelling = legacy_encoding(call, context.message_id)
         self._facts(state)
 
@@ -358,7 +373,11 @@ class Dispatcher:
         """Raise `Rejected` if the entry is that of an earlier input with the same, expired idempotency key."""
         # A replayed turn may meet its own old entries, and during a gap it may not know that it is a replay.
         if not (state.run.top.records.exist or state.host.in_lifecycle_turn or self.gaps.open):
-            self._expired_keys.check(state.context, entry, self._ledger.wall_ns())
+            try:
+                self._expired_keys.check(state.context, entry, self._ledger.wall_ns())
+            except Rejected:
+                state.run.top.calls.last_outcomes[state.call.position] = None  # the earlier input has had that effect
+                raise
 
     async def _reuse(self, state: _CallState) -> Reuse:
         from participant.runtime.execution.steps.reuse import take_undone
@@ -570,8 +589,10 @@ class Dispatcher:
 
         # The step has its own task, so that it records its outcome even if this wait is cancelled.
         step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
-        if state.operation.compensation is not None:
-            state.operation.compensation.step = step
+        if not call.repeatable:
+            state.operation.step = step
+        if step.call.nesting_id != call.position_id:
+            note_reached(context, call.position, step.call.nesting_id)
         started = (run.top.calls if context.within else state.calls).started
         started[call.position] = call.traits  # if the turn fails from here on, it may be half done
         if call.bound_values is not None:

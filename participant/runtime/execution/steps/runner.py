@@ -16,16 +16,13 @@ import asyncio
 import contextvars
 import functools
 import logging
-import sys
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from participant.agents.failures.failed_steps import round_of
-from participant.agents.failures.policies import ENDLESS
 from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
-from participant.agents.replay.lanes import HANDLED_AT_START
 from participant.agents.steps.drain import is_portable
-from participant.agents.steps.rules import DoubtfulStep, StepCall, check_given_enums, encode_given, finished_of
+from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
 from participant.effects.coverage import SHARED, is_shared
 from participant.effects.entries import (
     Kind,
@@ -33,6 +30,7 @@ from participant.effects.entries import (
     declined,
     effect_token,
     intent_digest,
+    plain_name,
     round_token,
     shown_call,
     step_around,
@@ -44,11 +42,11 @@ from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
-from participant.runtime.execution.steps.compensations import Compensation, Compensations
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.doubt_watch import DoubtWatch
 from participant.runtime.execution.steps.expired_keys import ExpiredKeys
 from participant.runtime.execution.steps.gate import StepGate
+from participant.runtime.execution.steps.given_up import is_long_wait
 from participant.runtime.execution.steps.history_pages import HistoryPages
 from participant.runtime.execution.steps.inner import only_waits
 from participant.runtime.execution.steps.ledger_client import LedgerClient, LedgerListener
@@ -90,7 +88,6 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.replay.call_executor import Work
-    from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.token_lookup import PendingLoad
     from participant.runtime.shared.lease import LeaseManager
@@ -170,8 +167,6 @@ class StepRunner(Part):
         self._epoch = epoch
         self._clock = clock
         self._listener = listener
-        self._outer_exception = sys.exception()
-        """Set if the event loop itself runs in an ``except`` block."""
         self._ledger = LedgerClient(backend, fence=fence, epoch=epoch, clock=clock, listener=listener)
         self._ledger.input_durable = input_durable
         self._ledger.before_open = before_open
@@ -182,7 +177,9 @@ class StepRunner(Part):
         self.tokens = TokenLookup(self._ledger, hosts)
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
+        self.given_up = self._running.given_up
         self.wait_for_given_up = self._running.wait_for_given_up
+        self.began_long_wait = self._running.began_long_wait
         self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
@@ -259,24 +256,13 @@ class StepRunner(Part):
             work = functools.partial(run.workflow.after_retry_check, operation, work)
         if call.line is not None and run.exact is not None:
             work = run.exact.in_order(call.line, operation, work)
-        if call.kind is Kind.STEP and not call.repeatable:
-            work = self._watch_compensation(run, cast("StepCall", call), operation, work)
+        if workflow is not None and call.kind is Kind.STEP and not call.repeatable:
+            work = workflow.compensations.watch(run, operation, f"step {plain_name(call.name)}", work)
         return run.executor.execute(operation, work)
 
-    def _watch_compensation(self, run: HandlerRun, call: StepCall, operation: Operation, work: Work) -> Work:
-        """Apply the rules of `participant.runtime.execution.steps.compensations` to a step that starts."""
-        top = run.top if run.context.within else run
-        if top.compensations is not None:
-            top.compensations.step_starts(call)
-        handled = sys.exception()
-        if handled is None or handled is self._outer_exception:
-            handled = HANDLED_AT_START.get()
-        is_of_saga = call.retry is ENDLESS
-        if handled is None or handled is self._outer_exception or is_of_saga:
-            return work
-        top.compensations = top.compensations or Compensations(top)
-        operation.compensation = Compensation(call)
-        return functools.partial(top.compensations.run, operation.compensation, run, work)
+    def is_in_long_wait(self, token: str) -> bool:
+        inner = self._caller.inner.get(token)
+        return inner is not None and any(is_long_wait(call) for _, call in run_of(inner.context).open_calls())
 
     def now_of(self, context: Context) -> Now:
         return clocks.now_of(context)
@@ -313,8 +299,6 @@ class StepRunner(Part):
             self.spawn(self.questions.dormant_entries.use(context.self_id, calls.parking.token, ended_too=True))
         if not done or self._closed:
             return
-        if run is not None and run.compensations is not None:
-            run.compensations.turn_ended()
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
         history = run.history if run is not None and run.store.in_ledger else None
         if calls.tokens or history is not None:

@@ -14,7 +14,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.steps.doubt import Doubt
-from participant.effects.entries import State
+from participant.effects.entries import State, step_around
+from participant.runtime.execution.replay.run import run_of
 from protocol.control.alerts import RETRYING, Alert
 
 if TYPE_CHECKING:
@@ -46,6 +47,10 @@ class Runner(Protocol):
         """Update whether a turn only waits."""
         ...
 
+    def is_in_long_wait(self, token: str) -> bool:
+        """Whether a step's function, or that of a step inside it, waits for a person or for time."""
+        ...
+
     def start_polling(self) -> None:
         """Poll a shared ledger for answers and decisions made at other participants."""
         ...
@@ -63,6 +68,7 @@ class RunningStep:
         "doubt",
         "elsewhere",
         "failing_since",
+        "given_up_by",
         "has_started",
         "last_failure",
         "late",
@@ -109,6 +115,8 @@ class RunningStep:
         """Whether an attempt of its turn has timed out, which suggests that the step is hanging."""
         self.unwanted = False
         """Whether it is repeatable and abandoned, and will be stopped if its turn continues."""
+        self.given_up_by = ""
+        """Its key in `RunningSteps.given_up`, if it is there."""
         self.attempt_ended: asyncio.Event | None = None
         """Exists only once `RunningSteps.wait_for_given_up` needs it."""
 
@@ -128,6 +136,8 @@ class RunningSteps:
         self.by_token: dict[str, RunningStep] = {}
         self.hanging: dict[RunningStep, None] = {}
         """Steps that can no longer be joined: they are being stopped, or a second call has superseded them."""
+        self.given_up: dict[str, dict[RunningStep, None]] = {}
+        """By agent: the steps that a turn has stopped waiting for, until they end."""
 
     def __iter__(self) -> Iterator[RunningStep]:
         return iter([*self.by_token.values(), *self.hanging])
@@ -161,16 +171,27 @@ class RunningSteps:
             del self.by_token[step.token]
         elif step in self.hanging:
             del self.hanging[step]
+        if step.given_up_by:
+            self._forget_given_up(step)
         if step.attempt_ended is not None and not step.task.get_loop().is_closed():
             step.attempt_ended.set()
         for ended in step.waiters:
             if not ended.done() and not ended.get_loop().is_closed():
                 ended.set_result(None)
 
+    def _forget_given_up(self, step: RunningStep) -> None:
+        steps = self.given_up[step.given_up_by]
+        del steps[step]
+        if not steps:
+            del self.given_up[step.given_up_by]
+        step.given_up_by = ""
+
     def join(self, step: RunningStep, context: Context, calls: TurnSteps) -> asyncio.Future[None]:
         """Register a turn as a waiter until `leave`. `asyncio.shield` would cost one more loop iteration."""
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         step.waiters[ended] = context, calls
+        if step.attempt_ended is not None:
+            step.attempt_ended.set()  # it is no longer given up
         if step.source is not None:
             step.source.unheard = False
         if step.pausing:
@@ -182,6 +203,13 @@ class RunningSteps:
     def leave(self, step: RunningStep, ended: asyncio.Future[None]) -> None:
         """Remove a waiter, after the step has ended or the turn has abandoned it."""
         _, calls = step.waiters.pop(ended)
+        if (
+            ended.cancelled()
+            and not step.given_up_by
+            and (step in self.hanging or self.by_token.get(step.token) is step)
+        ):
+            step.given_up_by = step.agent
+            self.given_up.setdefault(step.agent, {})[step] = None
         if step.pausing:
             calls.next_attempts.pop(step.token, None)
             calls.waiting -= 1
@@ -223,14 +251,31 @@ class RunningSteps:
         for context, calls in step.waiters.values():
             _show_next_attempt(step, calls)
             calls.waiting += 1 if pausing else -1
+            if context.run is not None:
+                run_of(context).cancelling.review()
             self._runner.update_waiting(context, calls)
 
-    async def wait_for_given_up(self, agent: str) -> None:
-        """Wait for the running attempts of an agent's side effects that nothing awaits. Each has its time limit."""
-        while step := next((step for step in self if step.agent == agent and _acts_unawaited(step)), None):
+    async def wait_for_given_up(self, agent: str, within: str = "") -> None:
+        """Wait for the running attempts of an agent's side effects that nothing awaits. Each has its time limit.
+
+        With `within`, only for those directly inside the step with this id.
+        """
+        while True:
+            steps = (step for step in self.given_up.get(agent, ()) if _acts_unawaited(step))
+            step = next((step for step in steps if within in {"", step_around(step.call.name)}), None)
+            if step is None:
+                return
             step.attempt_ended = step.attempt_ended or asyncio.Event()
             step.attempt_ended.clear()
+            if self._runner.is_in_long_wait(step.token):
+                self.stop(step)
             await step.attempt_ended.wait()
+
+    def began_long_wait(self, agent: str) -> None:
+        """Have `wait_for_given_up` look again, since a step's function has begun to wait for a person or for time."""
+        for step in self.given_up.get(agent, ()):
+            if step.attempt_ended is not None:
+                step.attempt_ended.set()
 
     def alerts(self) -> list[Alert]:
         """Return an alert for each agent whose turn waits for a step that keeps failing."""

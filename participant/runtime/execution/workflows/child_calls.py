@@ -27,6 +27,7 @@ from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeo
 from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.edits.edited_waits import FOREVER, event_of
+from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
 from protocol.epochs.journal import SEND
 
@@ -45,8 +46,6 @@ if TYPE_CHECKING:
 
 _CANCEL_SENT: Final = b"cleancut child cancelled\0"
 _TOO_LATE: Final = b"cleancut child had ended\0"
-CANCEL_ITERATIONS: Final = 8
-"""Loop iterations in which ``task.cancel()`` reaches a call, also through ``wait_for`` and ``gather``."""
 
 
 class _Abandoned(NamedTuple):

@@ -13,7 +13,6 @@ from participant.agents.calls.answers import signal
 from participant.agents.calls.journal import record_call, remove_message
 from participant.agents.failures.policies import DeadLettered
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.workflows.given_up_steps import GivenUpSteps
 from participant.runtime.execution.workflows.receiving import Receiver
 from participant.runtime.execution.workflows.sending import Sender
 from participant.runtime.execution.workflows.workflow_run import WorkflowRun, refuse_unconfirmed_retry
@@ -81,8 +80,7 @@ class Exchanges:
         refuse_unconfirmed_retry(context)
         run = run_of(context)
         await run.store.load_in_advance()
-        if waits_on_cancel:
-            run.given_up = GivenUpSteps(run)
+        run.may_overtake = not waits_on_cancel
         run.sender = Sender(run, self)
         run.receiver = Receiver(run, self, early)
         run.workflow = WorkflowRun(run, run.sender, self)

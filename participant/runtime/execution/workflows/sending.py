@@ -28,6 +28,7 @@ from participant.agents.steps.identity import Identity, encode_identity
 from participant.agents.steps.rules import EVERYTHING, Parking
 from participant.runtime.execution.replay.identities import TurnSurroundings
 from participant.runtime.execution.replay.supervision import end_parked
+from participant.runtime.execution.steps import given_up
 from participant.state.strict import StrictError
 from protocol import checks
 from protocol.calls import CALL, CHILD, CallNote, encode
@@ -199,8 +200,7 @@ class Sender:
                     if self.waits_for_replay:
                         await self._wait_for_replay()
                     batch = list(self._queue)
-                    if run.given_up is not None:
-                        await run.given_up.wait()
+                    await given_up.wait(run)
                     for send in batch:
                         if isinstance(send, Send):
                             run.history.requests.setdefault(send.id, send.request)

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -37,8 +38,10 @@ from participant.runtime.execution.edits.wait_guard import WaitGuard
 from participant.runtime.execution.replay.exact import is_final
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.supervision import abort
+from participant.runtime.execution.steps import given_up
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
 from participant.runtime.execution.workflows.child_calls import ChildCalls
+from participant.runtime.execution.workflows.compensations import Compensations
 from participant.runtime.execution.workflows.workflow_timeouts import Timeouts
 from protocol.control.alerts import one_line
 from protocol.errors import describe
@@ -73,7 +76,7 @@ class WorkflowRun:
         self._sequencer = run.sequencer
         self._stall = run.stall
         self._exact = run.exact
-        self._given_up = run.given_up
+        self.compensations = Compensations(run, sys.exception())
         self.has_ended = False
         """Whether the function has ended with a rejection or a cancellation, and only its commit is left."""
         self.retry_check = RetryCheck(run.history)
@@ -179,7 +182,7 @@ class WorkflowRun:
 
         The last commit awaits what is left. A call continues, since cancelling it would cancel a child.
         """
-        self.has_ended = self._run.is_cut_short = True
+        self.has_ended = True
         for operation in cast("list[Operation]", [*self._sequencer.calls.values()]):
             if operation.request is None and operation.task is not None:
                 operation.task.cancel()
@@ -199,8 +202,11 @@ class WorkflowRun:
 
     async def before_end(self) -> None:
         """Wait until the workflow may have an outcome, on which its parent or a client will act."""
-        if self._given_up is not None:
-            await self._given_up.wait()
+        await given_up.wait(self._run)
+
+    def has_returned(self) -> None:
+        """Note that the function has returned, so that a pending cancellation may come too late."""
+        self._run.has_returned = True
 
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""

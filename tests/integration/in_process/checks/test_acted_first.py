@@ -111,7 +111,7 @@ async def test_a_turn_that_has_not_otherwise_acted_withdraws_its_call(cents, opt
 
 @pytest.mark.parametrize("timeout", [None, 0.2])
 @pytest.mark.parametrize("size", [2, 3])
-async def test_turns_that_have_all_acted_wait_with_an_alert_until_one_is_cancelled(size, timeout):
+async def test_turns_that_have_all_acted_wait_with_an_alert_until_one_is_ended(size, timeout):
     async with Cluster(hosts=[Account], idle_after=1) as cluster:
         ring = await send_bills(cluster, [50] * size, timeout=timeout)
         for _ in range(3):
@@ -121,6 +121,9 @@ async def test_turns_that_have_all_acted_wait_with_an_alert_until_one_is_cancell
         assert not any(cluster[agent].handled for agent in ring)
 
         await cluster.cancel(ring[0])
+        await cluster.advance("1m")
+        assert "[check: standing-side-effect]" in cluster.stopped[ring[0]]
+        await cluster.client.end_turns(await cluster.client.blocked_turns(agent=ring[0]))
         await cluster.advance("3m")
         assert all("bill" in cluster[agent].handled for agent in ring[1:])
         assert not alerts_of(cluster, "deadlocked")

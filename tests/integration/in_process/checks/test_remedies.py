@@ -90,7 +90,7 @@ MISTAKES = {
     "undeclared-attribute": (set_attribute, "start its name with _"),
     "dropped-step": (forget_await, "Add `await`"),
     "missing-await": (use_as_condition, "Await it before"),
-    "dropped-compensation": (send_and_reject, "return a reply that says no"),
+    "standing-side-effect": (send_and_reject, "ctx.commit()"),
     "misused-api": (pass_a_number_as_policy, "write retry=Retry(attempts=3)"),
     "untyped-enum": (return_an_enum, "return its .value"),
     "bypassed-limit": (bypass_a_limit, "Run it with ctx.step"),

@@ -110,6 +110,7 @@ def vocabulary(ctx):
         finally:
             if ctx.cancelled:
                 await run_code(ctx, cleanup)
+                ctx.write_off()
 
     async def start_child(*, cancel=False):
         child = await ctx.start(errand, "1")

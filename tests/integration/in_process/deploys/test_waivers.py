@@ -53,7 +53,7 @@ async def missing_await(ctx, agent):
         await lookup
 
 
-async def dropped_compensation(ctx, agent):
+async def standing_side_effect(ctx, agent):
     ctx.send("bank/main", Say("release"))
     raise Rejected("sold out")
 
@@ -72,7 +72,7 @@ MISTAKES = {
     change_in_place: "change-in-step",
     dropped_step: "dropped-step",
     missing_await: "without `await`",
-    dropped_compensation: "dropped-compensation",
+    standing_side_effect: "standing-side-effect",
     unhandled_timer: "unhandled-timer",
     untyped_enum: "untyped-enum",
 }

@@ -69,7 +69,10 @@ class Chat(Agent, kind="chat"):
             await self.wait(ctx, work)
             await ctx.step(do, f"send {work.name}")
         except asyncio.CancelledError:
-            if not (work.cleans_up and ctx.cancelled):
+            if not ctx.cancelled:
+                raise
+            if not work.cleans_up:
+                ctx.write_off()
                 raise
             await ctx.step(do, f"refund {work.name}", idempotent=True)
             self.lines.append("cleaned up")

@@ -70,6 +70,7 @@ class Talk(Agent, kind="talk"):
             case "reject":
                 ctx.send(ctx.self_id, Say("never"))
                 await ctx.step(pay, "before")
+                ctx.write_off()
                 raise TooLong(3, say)
             case "step":
                 await ctx.step(pay, "refused", idempotent=True, retry=Retry())

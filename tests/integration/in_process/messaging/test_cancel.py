@@ -49,7 +49,8 @@ async def test_a_cancelled_turn_is_undone_and_only_its_repeatable_steps_are_stop
     await start(cluster, Work("a", "both"))
     await until(lambda: world.begun["model"] and world.begun["charge"] and cluster.questions())
     (question,) = cluster.questions()
-    assert await cluster.cancel("chat/ann")
+    assert await cluster.participant_of("chat/ann").cancel("chat/ann")
+    world.slow = {"model"}
     await is_cancelled(cluster, Work("a", "both"))
     assert cluster["chat/ann"].lines == []
     assert cluster.questions() == ()
@@ -203,15 +204,15 @@ class Hasty(Agent, kind="hasty"):
         self.done = True
 
 
-async def test_a_cancelled_turn_whose_next_attempt_would_succeed_sees_the_cancellation(world):
+async def test_a_cancelled_turn_whose_next_attempt_books_its_side_effect_stands(world):
     async with Cluster(Hasty("a")) as cluster:
         await cluster.send("hasty/a", Work("a"))
         await until(lambda: cluster.participants["p1"].retrying)
         assert await cluster.cancel("hasty/a")
         await cluster.advance(5)
-        assert cluster["hasty/a"].done is False
-        assert world.done == {"book": 1, "refund": 1}
-        assert cluster.statistics()["turns_cancelled"] == 1
+        assert cluster["hasty/a"].done is True
+        assert world.done == {"book": 1}
+        assert cluster.statistics()["turns_cancelled"] == 0
 
 
 class Writer(Agent, kind="writer"):

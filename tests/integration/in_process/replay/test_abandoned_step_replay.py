@@ -35,7 +35,6 @@ class Insurer:
         self.done.append("issued")
 
     async def note(self, text):
-        self.may_fail.set()
         self.done.append(text)
 
 
@@ -71,8 +70,7 @@ async def test_a_cancelled_step_runs_again_only_if_its_group_is_retried(error, o
         await cluster.epoch()
         await cluster.client.ingest(f"{kind}/1", Say("sell"), token="1")
         await until(lambda: insurer.done)
-        if error is ConnectionError:
-            insurer.may_fail.set()
+        insurer.may_fail.set()
         await cluster.advance("1m")
         await cluster.crash("p1")
         await (cluster.resume() if durability == "turn" else cluster.restore())

@@ -218,7 +218,7 @@ async def test_caught_error_is_replayed_without_repeating_its_step(tmp_path, how
 async def test_abandoned_step_is_abandoned_again_in_replay_without_an_operator(tmp_path, how):
     async def body(_agent, ctx, _go):
         try:
-            return await asyncio.wait_for(ctx.step(never, "slow"), 0.2)
+            return await asyncio.wait_for(ctx.step(never, "slow", timeout=0.4), 0.2)
         except TimeoutError:
             return await ctx.step(pay, "fallback"), await ctx.ask("Ship?")
 

@@ -79,6 +79,7 @@ class Desk(Agent, kind="desk", undo=4):
             elif word == "stop":
                 ctx.cancel_timer("k")
             else:
+                ctx.write_off()
                 raise Rejected if word == "reject" else OSError
 
 

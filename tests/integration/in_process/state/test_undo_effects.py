@@ -88,6 +88,7 @@ class Payer(Agent, kind="payer", undo=3):
             elif word == "commit":
                 await ctx.commit()
             elif word != "thanks":
+                ctx.write_off()
                 raise Rejected if word == "reject" else OSError
         return receipts
 
@@ -168,15 +169,16 @@ async def test_the_payment_of_a_turn_that_never_committed_is_remembered(words):
 
 
 @pytest.mark.parametrize("words", ["pay", "nested"])
-async def test_the_replacement_waits_for_a_payment_that_outlives_its_cancelled_turn(words):
+async def test_the_replacement_gets_the_payment_during_which_its_turn_was_undone(words):
     Bank.open.clear()
     async with Cluster(Payer("ann")) as team:
         host = team.participant_of(ANN)
         await host.ingest(ANN, Do(words))
         await until(lambda: Bank.paid)
-        await host.undo(ANN, when_busy="cancel")
-        await host.ingest(ANN, Do(words), token="again", call=True)
+        undoing = asyncio.ensure_future(host.undo(ANN, when_busy="cancel"))
+        await until(lambda: len(host._driver.roster.hosts[0].mailbox) > 1)
         Bank.open.set()
+        await undoing
         assert await host.call(ANN, Do(words), token="again") == [1]
         assert Bank.paid == [5]
 

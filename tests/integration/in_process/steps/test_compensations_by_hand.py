@@ -1,4 +1,4 @@
-"""A compensation in an ``except`` block ends with its turn, and its loss is an alert."""
+"""A compensation in an ``except`` block ends with its turn. Its loss makes a dead letter, or stops its agent."""
 
 import asyncio
 import contextlib
@@ -8,7 +8,6 @@ import pytest
 
 from cleancut import Agent, Backoff, Context, Rejected, Retry, StepFailed, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
-from tests.support.accounts import alerts_of
 
 PATIENT = Retry(attempts=160, backoff=Backoff(first=1, maximum=600))
 
@@ -23,6 +22,10 @@ async def release(what: str, token: str) -> None:
     if Rental.is_down:
         raise ConnectionError("unreachable")
     Rental.done.append(what)
+
+
+async def book_car(token: str) -> None:
+    pass
 
 
 async def book_flight(token: str) -> None:
@@ -40,17 +43,19 @@ class Book:
 
 @workflow
 async def trip(ctx: WorkflowContext) -> None:
+    await ctx.step(book_car, idempotent=True)
     await Rental.body(ctx)
 
 
 class Agency(Agent, kind="agency"):
     @handler
     async def on_book(self, ctx: Context, book: Book) -> None:
+        await ctx.step(book_car, idempotent=True)
         await Rental.body(ctx)
 
 
 async def outcome(body, host, *, cancels):
-    """Run a body through an outage of ten minutes. Return what was released, and the alerts that name the remedy."""
+    """Run a body through an outage of ten minutes. Return what was released, and why an operator is needed."""
     Rental.body, Rental.done, Rental.is_down = body, [], True
     async with Cluster(hosts=[trip, Agency], durability="turn") as cluster:
         if host == "workflow":
@@ -63,8 +68,7 @@ async def outcome(body, host, *, cancels):
         await cluster.advance("8m")
         Rental.is_down = False
         await cluster.advance("1h")
-        assert not cluster.dead_letters
-        return Rental.done, [alert for alert in alerts_of(cluster, "program-mistake") if "ctx.saga()" in alert]
+        return Rental.done, [*(letter.reason for letter in cluster.dead_letters), *cluster.stopped.values()]
 
 
 async def undo_in_a_task(ctx):
@@ -126,10 +130,10 @@ REJECTED = [rejected_in_gather, rejected_in_task_group]
 
 @both_hosts
 @pytest.mark.parametrize("body", [*SAGAS.values(), *REJECTED])
-async def test_its_loss_is_an_alert(body, host):
-    released, (alert,) = await outcome(body, host, cancels=body not in REJECTED)
+async def test_its_loss_needs_an_operator(body, host):
+    released, (reason,) = await outcome(body, host, cancels=body not in REJECTED)
     assert released == []
-    assert "step release of" in alert
+    assert all(word in reason for word in ("finished book_car", "release", "ctx.saga()"))
 
 
 async def with_another_cleanup(ctx):
@@ -145,6 +149,7 @@ async def repeated_in_cleanup(ctx):
         await SAGAS["plain"](ctx)
     except asyncio.CancelledError:
         await undo(ctx)
+        ctx.write_off()
         raise
 
 
@@ -155,9 +160,9 @@ async def test_a_cleanup_that_repeats_it_takes_its_place(host):
 
 @both_hosts
 async def test_a_cleanup_with_other_arguments_does_not(host):
-    released, (alert,) = await outcome(with_another_cleanup, host, cancels=True)
+    released, (reason,) = await outcome(with_another_cleanup, host, cancels=True)
     assert released == ["room"]
-    assert "step release of" in alert
+    assert "finished book_car" in reason
 
 
 async def behind_a_caught_error(ctx):
@@ -166,10 +171,9 @@ async def behind_a_caught_error(ctx):
     await undo(ctx)
 
 
-@both_hosts
 @pytest.mark.parametrize("body", [undo_in_a_task, behind_a_caught_error])
-async def test_any_other_step_ends_with_its_turn_and_raises_no_alert(body, host):
-    assert await outcome(body, host, cancels=True) == ([], [])
+async def test_any_other_step_ends_with_its_workflow(body):
+    assert await outcome(body, "workflow", cancels=True) == ([], [])
 
 
 async def test_a_timeout_still_gives_it_up():
@@ -180,12 +184,11 @@ async def test_a_timeout_still_gives_it_up():
     assert await outcome(saga(undo_for_a_minute), "workflow", cancels=False) == ([], [])
 
 
-@both_hosts
-async def test_one_that_finishes_raises_no_alert(host):
-    assert await outcome(SAGAS["plain"], host, cancels=False) == (["car"], [])
+async def test_one_that_finishes_lets_its_workflow_end():
+    assert await outcome(SAGAS["plain"], "workflow", cancels=False) == (["car"], [])
 
 
-async def test_a_cancellation_during_a_crash_loses_it_with_a_warning(caplog):
+async def test_the_dead_letter_outlasts_a_crash_and_its_retry_compensates():
     Rental.body, Rental.done, Rental.is_down = SAGAS["plain"], [], True
     async with Cluster(hosts=[trip], durability="turn") as cluster:
         handle = await cluster.client.start(trip, "7")
@@ -195,4 +198,8 @@ async def test_a_cancellation_during_a_crash_loses_it_with_a_warning(caplog):
         await cluster.crash("p1")
         await cluster.resume()
         await cluster.advance("1h")
-    assert "ctx.saga()" in caplog.text
+        assert await cluster.retry_dead_letters() == 1
+        await cluster.advance("5m")
+        Rental.is_down = False
+        await cluster.advance("1h")
+        assert (Rental.done, cluster.dead_letters) == (["car"], ())

@@ -1,4 +1,4 @@
-"""A step that nobody awaits is not tried again, and with ``on_cancel="wait"`` nothing overtakes its running attempt."""
+"""A step that nobody awaits is not tried again, and nothing overtakes its running attempt."""
 
 import asyncio
 import contextlib
@@ -154,13 +154,8 @@ async def cancel_during_attempt(ctx):
     booking.cancel()
 
 
-@pytest.fixture
-def waits_on_cancel(monkeypatch):
-    monkeypatch.setattr(shop_order.definition, "waits_on_cancel", True)
-
-
 @pytest.mark.parametrize("compensation", COMPENSATIONS)
-async def test_a_compensation_waits_for_the_running_attempt(compensation, waits_on_cancel):
+async def test_a_compensation_waits_for_the_running_attempt(compensation):
     async def body(ctx):
         await cancel_during_attempt(ctx)
         await COMPENSATIONS[compensation](ctx)
@@ -170,13 +165,13 @@ async def test_a_compensation_waits_for_the_running_attempt(compensation, waits_
         assert World.done == ["room", "release"]
 
 
-async def test_the_result_waits_for_the_running_attempt(waits_on_cancel):
+async def test_the_result_waits_for_the_running_attempt():
     async with shop(cancel_during_attempt) as it:
         await it.result()
         assert World.done == ["room"]
 
 
-async def test_a_compensation_does_not_wait_for_a_backoff(waits_on_cancel):
+async def test_a_compensation_does_not_wait_for_a_backoff():
     async def body(ctx):
         await by_timeout(ctx, idempotent(ctx))
         return await attempt(ctx, "refund")
@@ -186,7 +181,9 @@ async def test_a_compensation_does_not_wait_for_a_backoff(waits_on_cancel):
         assert await it.result() == "refund"
 
 
-async def test_by_default_a_fallback_does_not_wait_for_the_primary():
+async def test_a_workflow_can_declare_that_a_fallback_need_not_wait(monkeypatch):
+    monkeypatch.setattr(shop_order.definition, "waits_on_cancel", False)
+
     async def hang():
         await asyncio.Event().wait()
 

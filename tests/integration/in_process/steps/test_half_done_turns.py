@@ -316,7 +316,7 @@ async def test_a_ring_of_transfers_lets_only_its_own_calls_pass(cluster_of, size
     assert handled == [True] * size
 
 
-async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(cluster_of):
+async def test_a_turn_that_fails_in_a_wait_for_a_task_holds_its_agent_like_any_other(cluster_of):
     class Waiting(Account, kind="account"):
         async def pay(self, ctx, order):
             await super().pay(ctx, order)
@@ -326,7 +326,9 @@ async def test_a_turn_that_fails_in_a_wait_for_a_task_lets_that_task_finish(clus
     async with cluster_of(Waiting) as cluster:
         await cluster.send("shop/second", Later(Withdraw("second", 30), 2), token="other")
         await withdraw(cluster, "first", 70)
-        await assert_books_agree_after_the_outage(cluster)
+        await cluster.advance("61s")
+        assert (WORLD.paid, cluster[ANN].balance) == (70, 100)
+        assert alerts_of(cluster, "retrying")
 
 
 # Rules 3 and 4: giving up.
@@ -345,14 +347,14 @@ async def test_a_dead_letter_names_the_side_effects(cluster_of):
 
 
 @pytest.mark.parametrize("outcome", ["rejected", "cancelled"])
-async def test_a_rejection_or_cancellation_names_the_side_effects(cluster_of, caplog, outcome):
+async def test_a_rejection_or_cancellation_stops_the_agent_and_names_the_side_effects(cluster_of, outcome):
     WORLD.errors["end"] = Rejected("sold out") if outcome == "rejected" else DOWN
     async with cluster_of(Account) as cluster:
         await withdraw(cluster, "first")
         await cluster.cancel(ANN)
         await withdraw(cluster, "second", 30)
-        assert cluster[ANN].balance == 70
-    assert f"was {outcome}. It had finished pay, mail" in caplog.text
+        assert "has finished pay, mail" in cluster.stopped[ANN]
+        assert len(WORLD.payments) == 1
 
 
 async def test_a_half_done_turn_outlasts_a_long_outage_and_a_restart(cluster_of):

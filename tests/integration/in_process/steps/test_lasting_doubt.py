@@ -294,6 +294,9 @@ async def test_a_cancellation_does_not_release_a_step_that_has_paid_before_its_n
         await cluster.send(ANN, Withdraw())
         await until(cluster.questions)
         await cluster.cancel(ANN)
+        await cluster.idle()
+        assert "has started pay_and_ask" in cluster.stopped[ANN]
+        await cluster.client.end_turns(await cluster.client.blocked_turns())
         await withdraw(cluster)
         assert outcomes(cluster) == [ConnectionError]
 

@@ -67,9 +67,11 @@ class Item(Agent, kind="item"):
                 raise ConnectionError("the warehouse is down")
             case "sleep":
                 await ctx.step(pay, "deposit")
+                ctx.write_off()
                 await ctx.sleep("3h")
             case "slowly":
                 await ctx.step(pay, "slowly")
+                ctx.write_off()
                 await ctx.sleep("3h")
             case "remind":
                 await ctx.step(pay, "fee")

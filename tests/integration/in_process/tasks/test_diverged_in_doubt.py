@@ -70,8 +70,8 @@ async def test_the_error_and_the_task_show_the_call_that_was_made(desk, cleancut
 
 async def test_a_cancelled_task_shows_the_call_that_was_made(desk, cleancut):
     await desk.client.cancel("permit/ann")
-    await desk.wait_idle()
-    assert await shown_arguments(cleancut) == ["(500,)"]
+    await until(lambda: desk.stopped)
+    assert set(await shown_arguments(cleancut)) == {"(500,)"}
     assert 550 not in world.requests
 
 

@@ -66,6 +66,7 @@ class Payout(Agent, kind="payout"):
         if (pay.way == "broken" and not CALLS["fixed"]) or (pay.way == "diverges" and ctx.attempt == 1):
             raise ValueError("no address")
         if pay.way == "asks":
+            ctx.write_off()
             await ctx.ask("Close it?")
 
 

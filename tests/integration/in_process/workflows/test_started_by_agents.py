@@ -84,7 +84,7 @@ async def test_a_rejected_turn_starts_nothing_and_stops_its_agent_if_it_has_acte
     async with Cluster(hosts=[Rejecting, refund]) as cluster:
         await cluster.send("tenant/ann", Say("rent"))
         await cluster.advance("2d")
-        assert "drops its message refund" in cluster.stopped["tenant/ann"]
+        assert "has finished pay" in cluster.stopped["tenant/ann"]
     assert REFUNDS == [-500]
 
 

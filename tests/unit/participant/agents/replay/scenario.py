@@ -16,7 +16,7 @@ What the driver reports:
     start NAME...             The handler makes these calls, or sets these timers.
     finish NAME [HOW]         HOW: alone, with-error or in-doubt. A timer expires.
     abandon NAME
-    cancel [nested-replay]
+    cancel [HOW]              HOW: nested-replay, or in-saga. A step whose name starts with ``pay`` is a side effect.
     idle [FLAG...]            Flags: io, stalled, held, cleanup, commit, unmatched, and for:SECONDS to poll that long.
     fail NAME                 The attempt ends with this step's error, or by this timeout.
     request NAME, proceed     The handler asks for this, or would do something new.
@@ -207,6 +207,7 @@ class Scenario:
     def finish(self, name, how=""):
         wait = self.waits[name]
         wait.parks = wait.needs_operator = how == "in-doubt"
+        wait.has_acted = name.startswith("pay") and how in {"", "alone"}
         if how == "with-error":
             wait.error = b"error"
             self.attempt.raised.append((ConnectionError(), wait.position))
@@ -219,7 +220,15 @@ class Scenario:
 
     def cancel(self, how=""):
         nested = events.NestedRuns.REPLAYING if how == "nested-replay" else events.NestedRuns.CAUGHT_UP
-        turn = SimpleNamespace(nested_runs=lambda: nested, continued_after_commit=lambda: False)
+        turn = SimpleNamespace(
+            nested_runs=lambda: nested,
+            continued_after_commit=lambda: False,
+            waits_for_effects=lambda: how != "in-saga",
+            is_acting=lambda: any(
+                name_of(call).startswith("pay") for call in self.machine.calls.keys() - self.machine.ready
+            ),
+            has_acted=lambda: any(wait.has_acted for wait in self.waits.values()),
+        )
         return self.step(events.CancellationRequested(events.Wait(CANCELLATION), turn))
 
     def idle(self, *flags):
@@ -263,6 +272,8 @@ def describe(effect):
             return "poll" if poll else "hold"
         case events.ReleaseHeld(cancel):
             return "cancel held" if cancel else "release held"
+        case events.CancelCallees():
+            return "cancel callees"
         case events.ReleaseStalled():
             return "release stalled"
     return type(effect).__name__.lower()
