@@ -6,7 +6,6 @@ It covers in-flight messages, timers, outputs, steps, a savepoint and a fork. `b
 import contextlib
 import json
 import sqlite3
-import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from typing import Any
 from compat.support.cli import cleancut
 from compat.support.cluster import Cluster
 from compat.support.documents import first_difference, pairs
+from compat.support.fixtures import extract_archive
 from compat.support.network import renew_certificates, take_free_ports
 from compat.support.report import Report
 from compat.support.waiting import until
@@ -40,7 +40,8 @@ def check_offline(report: Report, folder: Path, expected: dict[str, Any], label:
                 problem = "its fields contain additional values"
             report.check(not problem, f"{label}: state of {agent} in epoch {number}", problem)
     for question, answer in expected["local"].items():
-        code, output, errors = cleancut(*question.split(), "--local", folder / "local", "--json")
+        command = question.replace("effects ", "steps ")  # that release's name for the command
+        code, output, errors = cleancut(*command.split(), "--local", folder / "local", "--json")
         problem = first_difference(json.loads(output), answer) if code == 0 else errors
         report.check(not problem, f"{label}: {question} --local", problem)
 
@@ -197,8 +198,7 @@ def check_fixture(report: Report, data: Path, name: str) -> None:
     label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
-        with tarfile.open(data / f"{name}.tar.xz") as packed:
-            packed.extractall(temporary, filter="data")
+        extract_archive(data / f"{name}.tar.xz", Path(temporary))
         folder = Path(temporary) / "shop"
         take_free_ports(folder)
         take_free_ports(folder / "fork")

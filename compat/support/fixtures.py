@@ -51,7 +51,8 @@ def extract_archive(path: Path, target: Path) -> bool:
                     has_attributes = False
     # An unpacked folder would be refused as a copy. It stands for the original, which is upgraded in place.
     for mark in target.glob("**/local/*/original"):
-        mark.unlink()
+        if not mark.is_relative_to(target / "backup"):  # a backup is a copy, and its index lists this file
+            mark.unlink()
     return has_attributes
 
 

@@ -6,14 +6,13 @@ It covers retention, on-demand agents, calls, dead letters, serializers, encrypt
 
 import json
 import re
-import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any
 
 from compat.data.depot.driver import CUSTOMERS, FORGOTTEN, TRAVELLER, Depot, agents_of, steps_of
 from compat.support.cli import run_json
-from compat.support.fixtures import PYTHON
+from compat.support.fixtures import PYTHON, extract_archive
 from compat.support.network import renew_certificates, take_free_ports
 from compat.support.report import Report
 from compat.support.waiting import poll, until
@@ -35,7 +34,7 @@ def check_offline(report: Report, folder: Path, expected: dict[str, Any], label:
         report.check(actual.get("ok") and actual["signature"] == "verified", f"{label}: verify epoch {number}", actual)
     for number, agents in expected["epochs"].items():
         compare_agents(report, agents_of(folder, int(number)), agents, f"{label}, epoch {number}")
-    report.equal(steps_of(folder), expected["steps"], f"{label}: effects list --local")
+    report.equal(steps_of(folder), expected["steps"], f"{label}: steps list --local")
 
 
 def check_idle_agents(report: Report, depot: Depot, expected: dict[str, Any], fills: list[int], label: str) -> None:
@@ -157,8 +156,7 @@ def check_fixture(report: Report, data: Path, name: str) -> None:
     label = f"{data.name}/{name}"
     expected = json.loads((data / f"{name}.json").read_text())
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary:
-        with tarfile.open(data / f"{name}.tar.xz") as packed:
-            packed.extractall(temporary, filter="data")
+        extract_archive(data / f"{name}.tar.xz", Path(temporary))
         folder = Path(temporary) / "depot"
         with Depot(folder, data / "depot.py", expected["durability"]) as depot:
             try:

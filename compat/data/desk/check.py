@@ -6,7 +6,6 @@ It covers open turns, framework adapters, schedules, history, backups, access to
 
 import contextlib
 import json
-import tarfile
 import tempfile
 import time
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any
 from compat.data.desk.driver import GUESTS, Desk, history_of, states_of
 from compat.support.cli import run_json
 from compat.support.documents import first_difference
+from compat.support.fixtures import extract_archive
 from compat.support.network import take_free_ports
 from compat.support.postgres import find_postgresql, temporary_database
 from compat.support.report import Report
@@ -214,8 +214,7 @@ def check_fixture(report: Report, data: Path, name: str) -> None:
         print(f"SKIPPED {label}: its keys have expired", flush=True)
         return
     with tempfile.TemporaryDirectory(prefix="compat-") as temporary, contextlib.ExitStack() as stack:
-        with tarfile.open(data / f"{name}.tar.xz") as packed:
-            packed.extractall(temporary, filter="data")
+        extract_archive(data / f"{name}.tar.xz", Path(temporary))
         folder = Path(temporary) / "desk"
         dump = Path(temporary) / "log.sql"
         if dump.exists():

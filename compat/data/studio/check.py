@@ -113,7 +113,8 @@ def check_undo(report: Report, studio: Studio, expected: dict[str, Any], label: 
         )
     request("undo", "coder/bob", token="undo b2", before="b2", **WAIT)
     equal(request("call", "coder/bob"), coder_state("b1", "b2"), f"{label}: a repeated undo is deduplicated")
-    request("copy", "coder/ann", to="coder/new", before="tidy")
+    copied = request("copy", "coder/ann", to="coder/new", before="tidy", timers=True)
+    report.check("coder/new" in copied, f"{label}: the copy is accepted", copied)
     equal(request("call", "coder/new"), expected["ann"]["review"], f"{label}: a copy from before an old input")
     equal(
         request("undo", "coder/ann", before="review", **WAIT), ["coder/ann", "reviewer/ann"], f"{label}: who is undone"

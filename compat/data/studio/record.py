@@ -64,7 +64,7 @@ def run_workload(studio: Studio) -> dict[str, Any]:
     do("coder/eve", "e1")
     do("calendar/ann", "hello")
     assert request("undo", "coder/bob", token="undo b2", before="b2", **WAIT) == ["coder/bob"]
-    assert "coder/twin" in request("copy", "coder/ann", to="coder/twin", before="review")
+    assert "coder/twin" in request("copy", "coder/ann", to="coder/twin", before="review", timers=True)
     assert studio.job("claim/moon", "moon") == {"error": "Rejected"}
     leave_open("coder", "ask")
     leave_open("claim", "nap", "call")
