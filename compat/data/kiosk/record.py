@@ -82,6 +82,9 @@ def _run_after_deploy(kiosk: Kiosk) -> int:
     (kiosk.world / "edited").touch()
     (kiosk.world / "broken").unlink()
     kiosk.start()
+    # The deploy has removed a wait without `ctx.patched`, so exact replay holds the workflow.
+    assert until(lambda: kiosk.cli("turns", "list", "--cause", "held")["turns"]), kiosk.logs()
+    kiosk.cli("turns", "accept", "offer/saved", "--yes")
     _wait_for_effect(kiosk, "waits offer/saved")
     kiosk.request("call", "customer/erased", "Approval", by="monthly")
     _start_open_work(kiosk, "saved")
