@@ -123,7 +123,11 @@ def with_own_id(message: Envelope) -> Envelope:
 def store_dead_letter(host: DeadLetterHost, letter: Letter) -> None:
     """Store a dead letter, and stop the agent if that reaches the limit."""
     earlier = host.dead_letters.get(letter.message.id)
-    if earlier is not None and earlier.message.body != letter.message.body:
+    if earlier is not None and earlier.steps and not letter.steps:
+        # The idempotency key has expired. The first input keeps its id, under which its steps are recorded.
+        is_duplicate = earlier.message.body == letter.message.body
+        letter = earlier if is_duplicate else msgspec.structs.replace(letter, message=with_own_id(letter.message))
+    elif earlier is not None and earlier.message.body != letter.message.body:
         # The idempotency key expired and was reused for another input. Keep both.
         message = with_own_id(earlier.message)
         steps = tuple(msgspec.structs.replace(step, message_id=message.turn_id) for step in earlier.steps)
