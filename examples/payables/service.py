@@ -79,7 +79,7 @@ async def approve_and_pay(ctx: WorkflowContext, invoice: Invoice) -> str:
     return "paid" if settlement.paid else "returned"
 
 
-@workflow(keep="400d")  # its name guards a payment
+@workflow
 async def settle(ctx: WorkflowContext, scan: str) -> str:
     invoice = await ctx.step(extract, scan, repeatable=True)
     if invoice is None:

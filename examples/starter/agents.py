@@ -44,7 +44,7 @@ class Desk(Agent, kind="desk"):
         self.cards += restock.cards
 
 
-@workflow(keep="400d")  # for this long, the same order id is not charged again
+@workflow
 async def fulfil(ctx: WorkflowContext, order: Order) -> None:
     """After a crash this runs again from its first line, and each `ctx` call returns what it did before."""
     if order.cents >= APPROVAL_FROM_CENTS:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.calling.stream import Stream
     from participant.runtime.api.calling.task_handle import TaskHandle
     from participant.runtime.api.ingress.input_log import Taken
-    from protocol.control.operator_requests import DecideTurns, ListTurns
+    from protocol.control.operator_requests import DecideTurns, ForgetMatching, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.offline.totals.pages import SharesPage, SharesQuery
@@ -73,7 +73,7 @@ class Backend(Protocol):
     async def read_shares(self, query: SharesQuery) -> SharesPage:
         """As `find_agents`, for ``POST /v1/agents/shares``."""
 
-    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]: ...
+    async def forget_agents(self, request: ForgetMatching, seconds: float | None) -> list[str]: ...
 
     async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:
         """Respond as ``POST /v1/agents/erase`` does."""

@@ -15,6 +15,7 @@ import threading
 import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, ClassVar, Final, Generic, Self, Unpack, overload
 
 from participant.agents.agent import Agent
@@ -575,9 +576,18 @@ class BlockingClient:
         """See `Client.total`."""
         return self._thread().run(self._client.total(quantity, epoch=epoch, partial=partial, timeout=timeout))
 
-    def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
+    def forget_agents(
+        self,
+        pattern: str,
+        *,
+        ended_ago: float | str | timedelta | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> list[str]:
         """See `Client.forget_agents`."""
-        return self._thread().run(self._client.forget_agents(pattern, dry_run=dry_run, timeout=timeout))
+        return self._thread().run(
+            self._client.forget_agents(pattern, ended_ago=ended_ago, dry_run=dry_run, timeout=timeout)
+        )
 
     def erase_agents(
         self, pattern: str, *, dry_run: bool = False, delete_folders: bool = False, timeout: float | None = 3600

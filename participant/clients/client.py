@@ -12,6 +12,7 @@ import os
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
+from datetime import timedelta
 from typing import Any, Final, Literal, Self, Unpack, cast, overload
 
 import msgspec
@@ -19,6 +20,7 @@ import msgspec
 from participant.agents.agent import Agent
 from participant.agents.hosting.cancelling import WhenBusy
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
+from participant.agents.scheduling.schedules import duration_ns
 from participant.agents.steps.rules import nanoseconds
 from participant.clients.backend import Backend, InputOptions
 from participant.clients.found_agents import FoundAgents
@@ -45,6 +47,7 @@ from protocol.control.blocked_turns import (
     checked_decision,
     checked_listing,
 )
+from protocol.control.operator_requests import ForgetMatching
 from protocol.control.tasks import BulkResult, TaskAction
 from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused, Unsavable, describe
@@ -721,18 +724,28 @@ class Client(UndoMethods):
 
         return await read_total(self._backend, quantity, epoch=epoch, partial=partial, timeout=timeout)
 
-    async def forget_agents(self, pattern: str, *, dry_run: bool = False, timeout: float | None = 600) -> list[str]:
+    async def forget_agents(
+        self,
+        pattern: str,
+        *,
+        ended_ago: float | str | timedelta | None = None,
+        dry_run: bool = False,
+        timeout: float | None = 600,
+    ) -> list[str]:
         """Delete the on-demand agents that match, and return their ids. It needs an operator's access token.
 
         Args:
             pattern: Such as ``customer/test-*``. In the name, ``*`` matches any text, and ``?`` one character.
+            ended_ago: Only workflows that have ended at least this long ago, such as ``"90d"``. 0: all that have ended.
             dry_run: Only list them.
             timeout: Seconds; None: no limit.
 
         Raises:
             Refused: The pattern is invalid, or a host is unavailable. Some agents may be forgotten already.
         """
-        return await self._backend.forget_agents(AgentPattern(pattern).text, timeout, dry_run=bool(dry_run))
+        ended_ago_ms = None if ended_ago is None else duration_ns("forget_agents: ended_ago", ended_ago) // 1_000_000
+        request = ForgetMatching(pattern=AgentPattern(pattern).text, dry_run=bool(dry_run), ended_ago_ms=ended_ago_ms)
+        return await self._backend.forget_agents(request, timeout)
 
     async def erase_agents(
         self, pattern: str, *, dry_run: bool = False, delete_folders: bool = False, timeout: float | None = 3600

@@ -40,7 +40,7 @@ from protocol.task_selection import TaskSelection
 
 if TYPE_CHECKING:
     from participant.clients.backend import InputOptions
-    from protocol.control.operator_requests import DecideTurns, ListTurns
+    from protocol.control.operator_requests import DecideTurns, ForgetMatching, ListTurns
     from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.offline.totals.pages import SharesPage, SharesQuery
 
@@ -223,11 +223,15 @@ class HttpBackend:
                 raise ConfigError(setting, problem) from None
             raise
 
-    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
-        body = {"pattern": pattern, "dry_run": dry_run}
+    async def forget_agents(self, request: ForgetMatching, seconds: float | None) -> list[str]:
+        body: dict[str, object] = {"pattern": request.pattern, "dry_run": request.dry_run}
+        if request.ended_ago_ms is not None:
+            body["ended_ago_ms"] = request.ended_ago_ms
         async with self._within(seconds, "forget_agents"):
             # A second request could delete new agents with the same names.
-            response = await self.link.ask("POST", "agents/forget", body=body, repeatable=dry_run, seconds=seconds)
+            response = await self.link.ask(
+                "POST", "agents/forget", body=body, repeatable=request.dry_run, seconds=seconds
+            )
         return list(response["agents"])
 
     async def erase_agents(self, body: Mapping[str, object], seconds: float | None) -> dict[str, Any]:

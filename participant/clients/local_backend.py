@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.input_log import Taken
     from participant.runtime.lifecycle.folder_mode.open_folder import OpenFolder
     from participant.runtime.lifecycle.wiring import Wiring
-    from protocol.control.operator_requests import ConsultRequest, DecideTurns, ListTurns
+    from protocol.control.operator_requests import ConsultRequest, DecideTurns, ForgetMatching, ListTurns
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.offline.agent_search import AgentQuery, FoundPage
     from protocol.offline.totals.pages import SharesPage, SharesQuery
@@ -191,12 +191,12 @@ class InProcessBackend(ABC):
     async def _take_epoch(self, reason: str) -> int:
         return await self._members()[0]._take_epoch(reason)
 
-    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
+    async def forget_agents(self, request: ForgetMatching, seconds: float | None) -> list[str]:
         if down := self._unanswered(""):
             raise Refused("not-ready", f"{down[0]['participant']} is not running; start it again first")
         agents: list[str] = []
         for member in self._members():
-            agents += await forget_all_pages(partial(_consult, member, seconds=seconds), pattern, dry_run=dry_run)
+            agents += await forget_all_pages(partial(_consult, member, seconds=seconds), request)
         return sorted(agents)
 
     async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
@@ -301,10 +301,10 @@ class ParticipantBackend(InProcessBackend):
             return await coordinators.list_tasks(query, seconds)
         return await super().list_tasks(query, seconds)
 
-    async def forget_agents(self, pattern: str, seconds: float | None, *, dry_run: bool) -> list[str]:
+    async def forget_agents(self, request: ForgetMatching, seconds: float | None) -> list[str]:
         if (coordinators := self._coordinators()) is not None:
-            return await coordinators.forget_agents(pattern, seconds, dry_run=dry_run)
-        return await super().forget_agents(pattern, seconds, dry_run=dry_run)
+            return await coordinators.forget_agents(request, seconds)
+        return await super().forget_agents(request, seconds)
 
     async def list_turns(self, query: ListTurns, seconds: float | None) -> dict[str, Any]:
         if (coordinators := self._coordinators()) is not None:

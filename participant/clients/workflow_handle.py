@@ -14,7 +14,18 @@ from participant.agents.calls.errors import CallFailed
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.workflows.definition import Definition
 from participant.workflows.late import LateMessage, read_late_message
-from participant.workflows.messages import FAILED, NOT_STARTED, RUNNING, AwaitEnd, Describe, ListLate, Outcome
+from participant.workflows.messages import (
+    CANCELLED,
+    DONE,
+    FAILED,
+    NOT_STARTED,
+    REJECTED,
+    RUNNING,
+    AwaitEnd,
+    Describe,
+    ListLate,
+    Outcome,
+)
 from protocol.control.tasks import TaskAction, TaskStatus
 from protocol.errors import Refused
 
@@ -27,6 +38,7 @@ R = TypeVar("R")
 
 _LOOKUP_SECONDS: Final = 2.0
 """A task can be paused or cancelled while the workflow's host is down, so a handle asks that host only briefly."""
+_FINAL_TASK_STATES: Final = {DONE: "done", REJECTED: "failed", CANCELLED: "cancelled"}
 
 
 class WorkflowHandle(TaskHandle, Generic[R]):
@@ -54,7 +66,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
     async def status(self, *, timeout: float | None = 60) -> TaskStatus:
         """Return the status of its task. Its ``status`` field has the workflow's latest ``ctx.set_status``."""
         outcome = await self._describe(timeout)
-        status = await self._client.task(outcome.task or self.token).status(timeout=timeout)
+        status = await self._or_ended(self._client.task(outcome.task or self.token).status(timeout=timeout), outcome)
         if status.finished and outcome.state in {NOT_STARTED, RUNNING}:
             outcome = await self._describe(timeout)
         return replace(status, status=outcome.status)
@@ -98,8 +110,10 @@ class WorkflowHandle(TaskHandle, Generic[R]):
                     return await request()
             outcome = await self._describe(seconds)
         is_listed_run = bool(self._start_token) and self._started_with is None
-        if is_listed_run or outcome.task in {"", self.token}:
+        if is_listed_run:
             return await request()
+        if outcome.task in {"", self.token}:
+            return await self._or_ended(request(), outcome)
         if not outcome.owns_task:
             if self._started_with is not None:
                 return await request()  # this second start is a task too
@@ -107,7 +121,17 @@ class WorkflowHandle(TaskHandle, Generic[R]):
                 "no-task", f"workflow {self.id} is a part of the task {outcome.task!r}: use that task's handle"
             )
         self.token = outcome.task
-        return await request()
+        return await self._or_ended(request(), outcome)
+
+    async def _or_ended(self, request: Awaitable[TaskStatus], outcome: Outcome) -> TaskStatus:
+        """Await a task's status. The outcome outlasts the task's history, and then stands in for it."""
+        try:
+            return await request
+        except Refused as error:
+            if error.code != "no-task" or outcome.state not in _FINAL_TASK_STATES:
+                raise
+        state = _FINAL_TASK_STATES[outcome.state]
+        return TaskStatus(token=outcome.task or self.token, state=state, finished=True, agent=self.id)
 
     async def _describe(self, seconds: float | None) -> Outcome:
         return await self._client.call(self.id, Describe(), answer=Outcome, timeout=seconds)

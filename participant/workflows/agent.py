@@ -9,17 +9,23 @@ after the end, or is never received    It is kept in `late`. A caller gets an er
 and starts the workflow again          Likewise, but with the same arguments a caller gets the saved outcome.
 and calls a cancelled child again      The child continues, if it has saved a `Continuation` for that parent.
 =====================================  ===========================================================================
+
+The saved outcome is what keeps a name from running twice. So every run that has recorded something ends with one, and
+it stays for ever, unless ``keep=`` says otherwise or a schedule has started the run.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import sys
 from asyncio import CancelledError  # noqa: TID251 - a handler, like those of users
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from zoneinfo import ZoneInfo
 
+from blake3 import blake3
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from participant.agents.agent import Handler, handler
@@ -32,6 +38,7 @@ from participant.agents.failures.policies import Unhandled
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.hosting.reading import committed_view
+from participant.agents.messaging.message_types import named
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.steps.errors import encode_error
 from participant.agents.versions.catalog import fields_digest
@@ -49,8 +56,10 @@ from participant.workflows.messages import (
     NOT_STARTED,
     REJECTED,
     RUNNING,
+    SCHEDULE_NAME,
     AwaitEnd,
     Describe,
+    Dropped,
     Expire,
     ListLate,
     Outcome,
@@ -58,9 +67,10 @@ from participant.workflows.messages import (
     Tick,
     Unreceived,
 )
-from protocol.envelope import OUTSIDE, starts_task
+from protocol.envelope import OUTSIDE, Envelope, starts_task
 from protocol.epochs.journal import RECEIVE
 from protocol.errors import describe
+from protocol.ids import MESSAGE_ID_BYTES
 from protocol.limits import KEYS_KEPT_SECONDS, TASK_CONTROL_KEPT_NS
 
 if TYPE_CHECKING:
@@ -70,7 +80,7 @@ if TYPE_CHECKING:
     from participant.agents.hosting.reading import ReadContext
     from participant.runtime.execution.workflows.exchanges import Exchanges
     from participant.runtime.execution.workflows.receiving import Receiver
-    from protocol.envelope import Envelope
+    from protocol.epochs.dead_letters import Letter
     from protocol.epochs.journal import FinishedStep
 
 log = logging.getLogger("cleancut.participant.turns")
@@ -78,6 +88,8 @@ log = logging.getLogger("cleancut.participant.turns")
 _EXPIRY: Final = "expiry"
 _EXPIRY_CHECK_SECONDS_MAX: Final = 365 * 86_400
 """Even a name that is kept forever is checked this often, since a deploy may shorten ``keep``."""
+_SCHEDULED_KEEP_SECONDS: Final = 7 * 86_400
+"""The default of ``keep`` for a scheduled run. Its name is a time, which the schedule never uses again."""
 _EPOCHS_MARGIN: Final = 2
 """The steps of a run are closed by an epoch that begins after its end, and one may be open at that time."""
 _START_BYTES_MAX: Final = 4_096
@@ -101,6 +113,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
     """How many turn ids earlier runs have derived from the key ``kind/name``. See `_forget_name`."""
     used_in_epoch = value(int, default=0)
     """The newest epoch when the last of those runs ended."""
+    was_scheduled = value(bool, default=False)
+    """Whether a schedule has started the run that has ended. Releases up to 0.8.0 did not save this."""
     last_run = value(str, default="")
     """In the agent of a schedule: the id of the run that it has started last."""
     schedule = value(SetSchedule | None, default=None)
@@ -233,6 +247,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         self.outcome = _in_task_of(ctx.host.mailbox[0][0], replace(outcome, status=status_of(ctx.host, ctx.turn_id)))
         self.input_digest = digest
         self.started_with = _content_of(ctx.host.mailbox[0][0])
+        self._note_schedule(ctx.host.mailbox[0][0])
         is_reused = self.turns_used > 0
         if self._is_keyed_by_name(ctx):
             self.used_in_epoch = _kept_epochs(ctx)[1]
@@ -246,23 +261,54 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         self, host: AgentHost, start: Envelope, journal: Sequence[FinishedStep], error: Rejected
     ) -> None:
         """Like `_end`, outside a turn. Without an outcome, the next start of this name would run it again."""
+        self._end_without_run(host, start, status_in(journal), _received_in(journal), error)
+
+    def notice_of_drop(self, letter: Letter) -> Envelope | None:
+        """Return the message that ends the run of a dead letter which is being dropped, if it has recorded anything."""
+        start = letter.message
+        if not letter.steps or not self.definition.is_input(start.type):
+            return None
+        notice = Dropped(encode_envelope(start), status_in(letter.steps), _received_in(letter.steps))
+        digest = blake3(b"cleancut dropped" + start.turn_id).digest(length=MESSAGE_ID_BYTES - 1)
+        identity = b"\0" + digest  # a zero first byte marks an id that has no key
+        name, version, _ = named(Dropped)
+        return Envelope(identity, start.target, start.target, name, version, msgpack.encode(notice))
+
+    @handler
+    def on_dropped(self, ctx: Context, dropped: Dropped) -> None:
+        error = Rejected(f"workflow {self.id} has failed, and its dead letter was dropped. Start it under a new name")
+        self._end_without_run(ctx.host, decode_envelope(dropped.start), dropped.status, dropped.received, error)
+
+    def _end_without_run(
+        self, host: AgentHost, start: Envelope, status: str, received: list[bytes], error: Rejected
+    ) -> None:
         has_outcome = self.outcome is not None and self._continuation_for(start) is None
         is_other_run = any(letter.steps for letter in host.dead_letters.all())
         if has_outcome or is_other_run or not self.definition.is_input(start.type):
             return
         assert host.caller is not None, "its agent runs"
         exchanges = cast("Exchanges", host.caller.exchanges())
-        self.outcome = _in_task_of(start, Outcome(REJECTED, status_in(journal), result=encode_error(error)))
+        self.outcome = _in_task_of(start, Outcome(REJECTED, status, result=encode_error(error)))
         self.input_digest = b""
         # It is kept whatever its size, since this code may be unable to decode it for a digest.
         self.started_with = start.type, abs(start.version), bytes(start.body)
+        self._note_schedule(start)
         if start.source == OUTSIDE and start.origin == self.id:
             self.used_in_epoch = exchanges.kept_epochs()[1]
             self.turns_used = start.commits + 2
         self.changed_at = exchanges.wall() / 1e9
-        received = {entry.key for entry in journal if entry.kind == RECEIVE}
         unreceived = [message for message in map(decode_envelope, self.early) if message.id not in received]
         self.early = [*map(encode_envelope, self._keep_late(unreceived))]
+
+    def _note_schedule(self, start: Envelope) -> None:
+        was_scheduled = start.source == self.definition.agent_id(SCHEDULE_NAME)
+        if was_scheduled != self.was_scheduled:  # a field that was never set takes no space
+            self.was_scheduled = was_scheduled
+
+    def has_ended_by(self, seconds: float) -> bool:
+        """Whether it has saved its outcome at or before this time, in seconds since 1970."""
+        committed = committed_view(self)
+        return committed.outcome is not None and committed.changed_at <= seconds
 
     def was_ended_by(self, message: Envelope) -> bool:
         """Whether the turn that has just committed for this message has saved the outcome."""
@@ -402,8 +448,10 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
 
     def _check_expiry_soon(self, ctx: Context) -> None:
         """Set the timer for the earliest time at which the agent may expire, whether or not it runs."""
-        default = _key_lifetime(ctx)
-        self._check_expiry_in(ctx, min(default, self.definition.keep_seconds or default))
+        self._check_expiry_in(ctx, min(_key_lifetime(ctx), self._shortest_keep()))
+
+    def _shortest_keep(self) -> float:
+        return self.definition.keep_seconds or _SCHEDULED_KEEP_SECONDS
 
     def _check_expiry_in(self, ctx: Context, seconds: float) -> None:
         key = _EXPIRY if self.turns_used else None
@@ -418,9 +466,9 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         ctx.timers.append((delay, timer, encode_envelope(timer)))
 
     def _lifetime(self, ctx: Context) -> float:
-        keep = self.definition.keep_seconds
-        if keep is None or self.outcome is None:
+        if self.outcome is None:
             return _key_lifetime(ctx)
+        keep = self.definition.keep_seconds or (_SCHEDULED_KEEP_SECONDS if self.was_scheduled else math.inf)
         if self.outcome.state == CANCELLED:
             return max(keep, TASK_CONTROL_KEPT_NS / 1e9)  # its task's cancellation would end the next run too
         return keep
@@ -431,7 +479,7 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         remaining = min(self.changed_at + lifetime - ctx.wall() / 1e9, lifetime)
         if remaining > 0 and self.outcome is None:
             # It may start and end meanwhile.
-            self._check_expiry_in(ctx, min(remaining, self.definition.keep_seconds or remaining))
+            self._check_expiry_in(ctx, min(remaining, self._shortest_keep()))
         elif remaining > 0:
             self._check_expiry_in(ctx, remaining)
         elif self.schedule or self.early or ctx.host.dead_letters or len(ctx.host.mailbox) > 1:
@@ -496,6 +544,10 @@ def _open_messages(host: AgentHost | None) -> Iterator[Envelope]:
     if host is not None:
         yield from (message for message, _ in host.unhandled())
         yield from (letter.message for letter in host.dead_letters.all())
+
+
+def _received_in(journal: Iterable[FinishedStep]) -> list[bytes]:
+    return [entry.key for entry in journal if entry.kind == RECEIVE]
 
 
 def _content_of(start: Envelope) -> tuple[str, int, bytes] | None:

@@ -74,7 +74,7 @@ def workflow(
         zone: The time zone of a cron expression, and of the planned `datetime`.
         overlap: ``skip`` leaves out a scheduled run while the last one is still open.
         keep: How long a name and its outcome last after the end, such as ``"90d"``, or ``"forever"``. Until then the
-            name cannot run again. Default: the participant's ``keep_tokens``, or 7 days.
+            name cannot run again. Default: for ever, but 7 days for a run that `schedule` has started.
         failure: What happens when the function raises, as for an `Agent`.
         priority: As for an `Agent`.
         history: As for an `Agent`.

@@ -50,7 +50,7 @@ class Definition:
         self.kind = kind
         self.schedule = schedule
         self.keep_seconds = keep_seconds
-        """How long a name lasts after the end. It may be infinite. None: as long as an idempotency key."""
+        """How long a name lasts after the end. It may be infinite. None: the default."""
         self.skips_overlap = skips_overlap
         self.waits_on_cancel = waits_on_cancel
         parameters = list(inspect.signature(function).parameters.values())

@@ -99,6 +99,17 @@ class Unreceived(msgspec.Struct):
     envelope: bytes
 
 
+@message("workflow.Dropped")
+class Dropped(msgspec.Struct):
+    """Ends a run whose dead letter an operator has dropped."""
+
+    start: bytes
+    """The envelope that has started it."""
+    status: str
+    received: list[bytes]
+    """The ids of the messages that it has received."""
+
+
 @message("workflow.SetSchedule")
 class SetSchedule(msgspec.Struct):
     """The schedule of a worker that has just started."""

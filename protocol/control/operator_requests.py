@@ -204,16 +204,18 @@ class ForgetMatching(msgspec.Struct, frozen=True, kw_only=True, tag="forget-matc
     pattern: str
     dry_run: bool
     after: str = ""
+    ended_ago_ms: int | None = None
+    """If set, only workflows match, and only those that have ended at least this long ago."""
 
 
 async def forget_all_pages(
-    ask: Callable[[ForgetMatching], Awaitable[dict[str, Any]]], pattern: str, *, dry_run: bool
+    ask: Callable[[ForgetMatching], Awaitable[dict[str, Any]]], request: ForgetMatching
 ) -> list[str]:
     """Ask one host until it has no more matching agents, and return their ids."""
     agents: list[str] = []
     after = ""
     while True:
-        page = await ask(ForgetMatching(pattern=pattern, dry_run=dry_run, after=after))
+        page = await ask(msgspec.structs.replace(request, after=after))
         agents += page["agents"]
         if not (after := page["after"]):
             return agents

@@ -312,6 +312,7 @@ class AgentRequests:
         Body:
             pattern: Such as ``customer/test-*``. ``customer/*`` also retires a kind that nobody hosts. Required.
             dry_run: true: only list them.
+            ended_ago_ms: Only workflows that have ended at least this long ago. 0: all that have ended.
 
         Returns:
             `ForgottenAgents`.
@@ -321,11 +322,20 @@ class AgentRequests:
         """
         if not self._service.leads:
             return await self._service.forward.pass_on(request, seconds_max=_FORGET_SECONDS_MAX)
-        body = await read_object(request, {"pattern": str, "dry_run": bool})
+        body = await read_object(request, {"pattern": str, "dry_run": bool, "ended_ago_ms": int})
         pattern = checked_pattern(body.get("pattern", ""))
         dry_run = body.get("dry_run", False)
+        ended_ago_ms = body.get("ended_ago_ms")
+        if ended_ago_ms is not None and not 0 <= ended_ago_ms < 2**63:
+            raise ApiError(
+                400, "bad-value", "ended_ago_ms is out of range", "give a duration, or 0 for all that have ended"
+            )
+        selection = ForgetMatching(pattern=pattern.text, dry_run=dry_run, ended_ago_ms=ended_ago_ms)
         ledger = self._service.ledger
         if pattern.kind in unhosted_kinds(ledger.state):
+            if ended_ago_ms is not None:
+                problem = f"no participant hosts {pattern.kind}, so it is not known which have ended"
+                raise ApiError(409, "not-ready", problem, "start one that does")
             return await self._forget_kind(pattern, dry_run=dry_run)
 
         async def ask(record: ParticipantRecord, query: ForgetMatching) -> dict[str, Any]:
@@ -339,7 +349,7 @@ class AgentRequests:
             raise ApiError(409, "not-ready", problem, "see `cleancut participants`, and try again")
         agents: list[str] = []
         for record in hosts:
-            matches = await forget_all_pages(partial(ask, record), pattern.text, dry_run=dry_run)
+            matches = await forget_all_pages(partial(ask, record), selection)
             agents += matches
             if matches and not dry_run:
                 self._service.events.record("agent-forgotten", time.time_ns() // 1_000_000, participant=record.id)

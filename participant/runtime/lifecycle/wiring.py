@@ -610,6 +610,7 @@ class Wiring(ABC):
             steps=steps,
             scheduler=scheduler,
             sleepers=sleepers,
+            waker=self.waker,
             replies=self.replies,
             turn_log=turn_log,
             history=self.history,

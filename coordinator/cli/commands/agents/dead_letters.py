@@ -10,7 +10,7 @@ import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
-from coordinator.cli.arguments.parameter_types import AGENT
+from coordinator.cli.arguments.parameter_types import AGENT, DURATION
 from coordinator.cli.arguments.settings import pass_session
 from coordinator.cli.commands.agents.matching import forget_matching, match_option, require_one_selection, yes_option
 from coordinator.cli.commands.agents.steps import DECISION_SECONDS, print_next_page, task_command, warn_unanswered
@@ -161,10 +161,18 @@ def resume(session: Session, *, name: AgentId) -> None:
 @click.command()
 @click.argument("name", type=AGENT, metavar="[AGENT]", required=False)
 @match_option
+@click.option(
+    "--ended-ago",
+    "ended_ago_ms",
+    type=DURATION,
+    help="With --match: only workflows that have ended at least this long ago. 0s: all that have ended.",
+)
 @click.option("--dry-run", is_flag=True, help="With --match: list the agents, and change nothing.")
 @yes_option
 @pass_session
-def forget(session: Session, *, name: AgentId | None, pattern: str | None, dry_run: bool, yes: bool) -> None:
+def forget(
+    session: Session, *, name: AgentId | None, pattern: str | None, ended_ago_ms: int | None, dry_run: bool, yes: bool
+) -> None:
     """Delete an on-demand agent.
 
     Its state, timers, mailbox and dead letters are deleted, and a running turn is rolled back. Older epochs contain it
@@ -173,10 +181,10 @@ def forget(session: Session, *, name: AgentId | None, pattern: str | None, dry_r
     """
     require_one_selection(name, pattern)
     if name is None:
-        forget_matching(session, pattern or "", dry_run=dry_run, yes=yes)
+        forget_matching(session, pattern or "", ended_ago_ms=ended_ago_ms, dry_run=dry_run, yes=yes)
         return
-    if dry_run:
-        raise click.UsageError("--dry-run needs --match")
+    if dry_run or ended_ago_ms is not None:
+        raise click.UsageError(f"{'--dry-run' if dry_run else '--ended-ago'} needs --match")
     # Never retried: a second request could delete a new agent with the same name.
     document = session.client.call(
         "POST",

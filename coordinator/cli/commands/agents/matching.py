@@ -35,15 +35,20 @@ def confirm(session: Session, verb: str, names: list[str], noun: str = "agent") 
         raise Failure(Exit.REFUSED, "nothing was changed", "confirm with --yes", code="not-confirmed")
 
 
-def forget_matching(session: Session, pattern: str, *, dry_run: bool, yes: bool) -> None:
+def forget_matching(session: Session, pattern: str, *, ended_ago_ms: int | None, dry_run: bool, yes: bool) -> None:
     """Run ``agent forget --match``."""
 
     def request(*, preview: bool) -> dict[str, Any]:
-        body = {"pattern": pattern, "dry_run": preview}
+        body: dict[str, object] = {"pattern": pattern, "dry_run": preview}
+        if ended_ago_ms is not None:
+            body["ended_ago_ms"] = ended_ago_ms
         timeout = session.given.timeout or _FORGET_SECONDS
         document = session.client.call("POST", "agents", "forget", body=body, repeatable=preview, timeout=timeout)
         if not document["agents"] and not document.get("retires_kind"):
-            raise Failure(Exit.NOT_FOUND, f"no agent matches {pattern}", "see `cleancut agent list`", code="no-agent")
+            wanted = "agent" if ended_ago_ms is None else "workflow that has ended that long ago"
+            raise Failure(
+                Exit.NOT_FOUND, f"no {wanted} matches {pattern}", "see `cleancut agent list`", code="no-agent"
+            )
         return dict(document)
 
     if not dry_run and not yes and (matches := request(preview=True)["agents"]):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from heapq import nsmallest
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from participant.agents.calls.answers import FORGOTTEN
 from participant.agents.failures.policies import DeadLettered
@@ -19,6 +19,8 @@ from participant.agents.persistence.forgetting import forgotten_host, inherited_
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.logs.turns.records import DecidedRecord
 from participant.runtime.base.part import Part
+from participant.runtime.base.threads import in_thread
+from protocol.errors import Refused, SnapshotError, describe
 from protocol.shards import Shards
 
 if TYPE_CHECKING:
@@ -30,11 +32,14 @@ if TYPE_CHECKING:
     from participant.runtime.execution.history import Recorder
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
+    from participant.runtime.execution.sleep.waker import Waker
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.observer import Observer
+    from participant.workflows.agent import WorkflowAgent
     from protocol.agent_selection import AgentPattern
+    from protocol.epochs.manifest import AgentSnapshot
 
 _PAGE_MAX = 100
 """Agents that are forgotten without a pause. Each takes up to a millisecond of the event loop."""
@@ -49,6 +54,7 @@ class Forgetting(Part):
         *,
         scheduler: TurnScheduler,
         sleepers: Sleepers,
+        waker: Waker,
         replies: Replies,
         steps: StepRunner | None,
         turn_log: TurnLog | None,
@@ -58,6 +64,7 @@ class Forgetting(Part):
         self._core = core
         self._scheduler = scheduler
         self._sleepers = sleepers
+        self._waker = waker
         self._replies = replies
         self._steps = steps
         self._turn_log = turn_log
@@ -91,6 +98,37 @@ class Forgetting(Part):
         page = nsmallest(_PAGE_MAX, (agent for agent in known if agent > after and agent.startswith(prefix)))
         matches = [agent for agent in page if agent in pattern]
         return matches, page[-1] if len(page) == _PAGE_MAX else ""
+
+    async def ended_workflows(self, agents: list[str], seconds_ago: float) -> list[str]:
+        """Return those that are workflows, have ended at least that long ago, and have no work. It wakes none."""
+        records = {agent: record for agent in agents if (record := self._stored_record(agent)) is not None}
+        copies = await in_thread(lambda: {agent: self._copy_of(record) for agent, record in records.items()})
+        latest_end = self._scheduler.calls.time_of_day() / 1e9 - seconds_ago
+        ended = []
+        for agent in agents:
+            host = self._core.roster.get(agent)
+            if self._sleepers.messages_of(agent) or (host is not None and _has_work(host)):
+                continue
+            if (record := self._stored_record(agent)) is not None:
+                host = copies[agent] if record == records.get(agent) else None  # it may have run during the read
+            if host is None or host.forgotten or host.lacks_code or not host.agent.__cleancut_fallback__:
+                continue
+            if cast("WorkflowAgent", host.agent).has_ended_by(latest_end):
+                ended.append(agent)
+        return ended
+
+    def _stored_record(self, agent: str) -> AgentSnapshot | None:
+        """Return the record of an agent whose state is only in the store."""
+        if (host := self._core.roster.get(agent)) is not None:
+            return host.stored_snapshot
+        return self._sleepers.record(agent) if agent in self._sleepers.asleep else None
+
+    def _copy_of(self, record: AgentSnapshot) -> AgentHost:
+        try:
+            return self._waker.copy_of(record)
+        except SnapshotError as error:
+            problem = f"{record.id} cannot be read, so it is not known whether it has ended: {describe(error)}"
+            raise Refused("not-running", f"{problem}. Try again, or forget it by its name") from None
 
     def forget_now(self, agent: str) -> bool:
         """Forget an agent with all its messages, whatever it is doing. Returns False if there is none."""
@@ -172,3 +210,7 @@ class Forgetting(Part):
     def removed(self, hosts: Sequence[AgentHost]) -> None:
         for host in hosts:
             self._holders.pop(host.id, None)
+
+
+def _has_work(host: AgentHost) -> bool:
+    return bool(host.unhandled() or host.dead_letters)

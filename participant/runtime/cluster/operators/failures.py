@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shlex
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.failures import dead_letters, overtaken, refused_outputs
 from participant.agents.failures.policies import DeadLettered, Stopped, for_alert
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
+    from participant.workflows.agent import WorkflowAgent
     from protocol.control.operator_requests import ForgetMatching
     from protocol.envelope import Envelope
     from protocol.outputs.output import Output
@@ -332,6 +333,7 @@ class Failures(Part):
                 self._scheduler.calls.notices.dropping(letter.message, letter.reason)
                 if host.steps is not None:
                     host.steps.dead_letter_dropped(host, letter.message.turn_id)
+                self._end_workflow(host, letter)
             self._log(DecidedRecord(host.id, identity, retry))
             if host.history is not None and (letter := host.dead_letters.get(identity)) is not None:
                 host.history.decided(host, letter.message, RETRIED if retry else DROPPED, by)
@@ -343,6 +345,18 @@ class Failures(Part):
             self._want_epoch()  # The outputs wait for one, and no turn reports them.
         if was_stopped and not host.stopped:
             self._announce_resumed(host, "it has room for dead letters again")
+
+    def _end_workflow(self, host: AgentHost, dropped: Letter) -> None:
+        """Have a workflow save an outcome for a dropped run. Otherwise its name would run again, with all its steps."""
+        if not host.agent.__cleancut_fallback__:
+            return
+        notice = cast("WorkflowAgent", host.agent).notice_of_drop(dropped)
+        if notice is None:
+            return
+        # This record puts a message into the mailbox. It precedes that of the drop, so no crash leaves only the drop.
+        letter = Letter(notice, reason="", attempts=0, at=0)
+        self._log(DecidedRecord(host.id, notice.id, retried=True, rejected=letter))
+        self._scheduler.mailboxes.deliver((dead_letters.retry_rejected(host, letter),))
 
     def _decide_without_agent(self, holder: AgentHost, identity: bytes, *, retry: bool) -> None:
         """Retry or drop a forgotten agent's refused output. There is no agent whose turn could emit it."""
@@ -451,6 +465,10 @@ class Failures(Part):
         self.require_running()
         self._require_not_leaving()
         agents, after = self._forgetting.matching(AgentPattern(request.pattern), request.after)
+        if request.ended_ago_ms is not None:
+            agents = await self._forgetting.ended_workflows(agents, request.ended_ago_ms / 1000)
+            self.require_running()
+            self._require_not_leaving()
         if request.dry_run:
             return agents, after
         for agent in agents:

@@ -153,7 +153,9 @@ async def test_a_started_child_is_a_task_that_outlives_its_cancelled_parent():
 
 
 @both_modes
-async def test_an_outcome_outlasts_the_name_of_its_child(durability):
+async def test_an_outcome_outlasts_the_name_of_its_child(monkeypatch, durability):
+    monkeypatch.setattr(shipment.definition, "keep_seconds", 7 * 86_400)
+
     async def body(ctx):
         child = await ctx.start(shipment, "1")
         await ctx.sleep("20d")

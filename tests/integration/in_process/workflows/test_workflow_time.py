@@ -121,7 +121,7 @@ async def test_where_leaves_other_messages_alone(durability):
             ({"text": "extra"}, "note extra")
         ]
         await it.advance("8d")
-        assert await it.order.late_messages() == []
+        assert len(await it.order.late_messages()) == 1
 
 
 async def test_late_messages_beyond_the_limit_become_dead_letters(monkeypatch):
@@ -161,7 +161,14 @@ def reminder(tokens, **options):
 
 @pytest.mark.parametrize(
     ("keep", "pause", "runs"),
-    [(None, "6d", 1), (None, "8d", 3), ("90d", "40d", 1), ("90d", "91d", 3), ("1h", "62m", 3), ("forever", "400d", 1)],
+    [
+        (None, "400d", 1),
+        ("7d", "8d", 3),
+        ("90d", "40d", 1),
+        ("90d", "91d", 3),
+        ("1h", "62m", 3),
+        ("forever", "400d", 1),
+    ],
 )
 async def test_a_name_runs_again_once_it_is_forgotten(keep, pause, runs):
     remind = reminder(set(), keep=keep)
@@ -195,7 +202,7 @@ async def test_a_later_run_has_its_own_arguments_and_can_be_cancelled_by_name():
 @pytest.mark.parametrize(("keep_tokens", "pause"), [("1h", "1h"), ("1h", "9d"), ("8d", "9d")])
 async def test_a_name_whose_key_has_expired_too_runs_with_new_step_ids(monkeypatch, keep_tokens, pause):
     monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens=keep_tokens))
-    remind = reminder(set())
+    remind = reminder(set(), keep=keep_tokens)
     async with Cluster(hosts=[remind], durability="turn") as cluster:
         for number in (1, 2, 3):
             run = await cluster.client.start(remind, "ann", "pay")
@@ -216,6 +223,7 @@ async def test_nothing_stays_of_a_name_once_retention_has_removed_its_epochs(mon
     forgotten = []
     forget = Context.forget
     monkeypatch.setattr(Context, "forget", lambda ctx: (forgotten.append(ctx.self_id), forget(ctx)))
+    monkeypatch.setattr(shop_order.definition, "keep_seconds", 7 * 86_400)
     async with shop(lambda ctx: attempt(ctx, "pay")) as it:
         await it.advance("30d")
         assert not forgotten
@@ -231,6 +239,7 @@ async def test_a_later_run_can_reject_after_a_restart(monkeypatch):
         raise Rejected("no")
 
     monkeypatch.setattr("participant.testing.cluster.Participant", partial(Participant, keep_tokens="1h"))
+    monkeypatch.setattr(shop_order.definition, "keep_seconds", 3_600)
     async with shop(body) as it:
         for _ in range(4):
             await it.advance("1h")

@@ -226,7 +226,7 @@ async def test_a_message_for_a_name_that_never_starts_becomes_a_dead_letter(offi
         assert "was never started" in office.dead_letters[0]
 
 
-async def test_a_name_runs_once_however_it_is_started_and_is_then_forgotten(office_with):
+async def test_a_name_runs_once_however_it_is_started(office_with):
     async with office_with(lambda ctx: ctx.step(pay, 5)) as office:
         await office.start()
         await office.start()
@@ -238,8 +238,7 @@ async def test_a_name_runs_once_however_it_is_started_and_is_then_forgotten(offi
             await office.team.call("settle/7", Invoice(6))
         assert PAID == [5]
         await office.cluster.advance("15d")
-        with pytest.raises(CallFailed, match="forgotten"):
-            await office.team.workflow(settle, "7").result()
+        assert await office.team.workflow(settle, "7").result() == "paid 5"
 
 
 async def test_a_failed_workflow_keeps_its_messages_and_no_second_start_repeats_it(office_with):
