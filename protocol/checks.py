@@ -46,9 +46,9 @@ class Check(msgspec.Struct, frozen=True, eq=False):
 UNDONE_FIRST: Final = Check(
     "undone-first",
     Action.SAVES,
-    finds="After a rollback, new input wants a side effect before [the undone ones](failures.md#after-a-rollback) "
-    "are replayed, or any turn does before an undone call is.",
-    remedy="None is needed: it waits for them, for 10 s at most.",
+    finds="After a rollback, a turn would use a state that lacks [undone side effects](failures.md#after-a-rollback).",
+    remedy="It waits for their replay. If they will not return, run `cleancut turns accept`. If no message depends "
+    "on another, set `Retry(overtake=True)`.",
 )
 RENAMED_FIELD: Final = Check(
     "renamed-field",

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import CallSettings, Context
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn
     from participant.agents.replay.ports import HistoryLedger
     from participant.agents.sagas.saga import Saga
     from participant.agents.steps.heuristics.fresh import Now
@@ -155,6 +156,10 @@ class Steps(Protocol):
 
     def step(self, context: Context, calls: TurnSteps, call: Call) -> Awaitable[Any]:
         """Execute a step or ask a question, or return its recorded outcome."""
+        ...
+
+    def before_commit(self, turn: Turn, *, handler_continues: bool) -> None:
+        """Raise `SetAside` if the turn must wait for side effects that a rollback has undone."""
         ...
 
     async def entry(self, token: str) -> Entry | None:

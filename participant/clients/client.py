@@ -526,6 +526,7 @@ class Client(UndoMethods):
         """Let held turns continue on the code that holds them. It needs an operator's access token.
 
         A step that may repeat a recorded side effect still parks its turn. The next undeclared edit holds it again.
+        With the cause ``undone``, the agent continues without the side effects that a rollback has undone.
 
         Args:
             turns: From `blocked_turns`. One that has changed since, or whose code has, is skipped.

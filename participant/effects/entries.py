@@ -80,7 +80,7 @@ _TOOK_EFFECT: Final = frozenset({State.DONE, State.RESULT_LOST})
 _ENDS: Final = _TOOK_EFFECT | UNANSWERED | {State.FAILED}
 
 
-class Place(msgspec.Struct, array_like=True, frozen=True):
+class Place(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """The position at which a turn reached a step or question, and the process that ran the turn."""
 
     token: str
@@ -93,6 +93,8 @@ class Place(msgspec.Struct, array_like=True, frozen=True):
     """Empty if the turn was lost from the turn log, and so was undone."""
     incarnation: int
     session: int
+    is_written_off: bool = False
+    """The turn was undone, and an operator has let its agent continue without this side effect."""
 
 
 SUSPENDED_CLAIM: Final = b"suspended:"
@@ -162,6 +164,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """See `participant.agents.replay.history.Traits`; empty: they were not recorded."""
     origin: str = ""
     """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
+    order: bytes = b""
+    """See `participant.agents.failures.turn_order`; empty: no turn waits for this entry after a rollback."""
 
     def __post_init__(self) -> None:
         if self.reason and not self.result:

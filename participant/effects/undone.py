@@ -35,7 +35,7 @@ each `find`, the caller adds those that it could choose.
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from participant.effects.entries import (
     UNANSWERED,
@@ -120,6 +120,18 @@ class Assignment(NamedTuple):
     """Why an operator must decide whether the step ran."""
 
 
+class Observer(Protocol):
+    """Follows the replay of one agent's undone entries."""
+
+    def accounted_for(self, token: str) -> None:
+        """An entry was given to a call, or is about to be closed."""
+        ...
+
+    def turn_over(self, turn_id: bytes) -> None:
+        """A turn will not run again."""
+        ...
+
+
 class _Unassigned:
     """The undone entries that no call has been given yet. Each index lists them oldest first."""
 
@@ -197,6 +209,7 @@ class UndoneEffects:
         self._unclear: set[str] = set()
         """Positions about which an operator has to decide."""
 
+        self.observer: Observer | None = None
         self.partial = False
         """The ledger has more entries than were loaded. The caller adds those that a turn may need."""
         self.unread: dict[bytes, None] = {}
@@ -415,6 +428,8 @@ class UndoneEffects:
         """Offer an entry to no further call."""
         self._unreached.get(entry.assignments[-1].message_id, {}).pop(entry.token, None)
         self._unassigned.discard(entry)
+        if self.observer is not None:
+            self.observer.accounted_for(entry.token)
 
     def _unused_id(self, position_id: str) -> str:
         """The position's own id, or the first substitute that is not in use."""
@@ -457,6 +472,8 @@ class UndoneEffects:
         self._unreached.pop(message_id, None)
         for position_id in self._assigned_in_turn.pop(message_id, ()):
             self._continued.discard(self._assigned.pop(position_id))
+        if self.observer is not None:
+            self.observer.turn_over(message_id)
 
     # --- queries ------------------------------------------------------------------------------------------------------
 
@@ -468,13 +485,17 @@ class UndoneEffects:
         """Whether an undone entry is still waiting for a call."""
         return entry.token in self._unassigned.by_id
 
+    def unassigned(self) -> list[Entry]:
+        """The loaded entries that are still waiting for a call."""
+        return list(self._unassigned.by_id.values())
+
     def was_given(self, step_id: str) -> bool:
         """Whether a step continues an undone entry, or has an id of another position. The entry may be coming back."""
         return step_id in self._reassigned or step_id in self._continued
 
-    def may_run_again(self, message_id: bytes) -> bool:
-        """Whether a turn has entries from an earlier run, and has not ended since."""
-        return bool(self._unreached.get(message_id)) and message_id not in self._unassigned.ended_turns
+    def has_ended(self, message_id: bytes) -> bool:
+        """Whether a turn with undone steps has ended since the rollback."""
+        return message_id in self._unassigned.ended_turns
 
     def open_questions(self) -> list[Entry]:
         """Unanswered questions without a key, whose turns were not undone."""

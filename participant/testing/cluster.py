@@ -494,7 +494,8 @@ class Cluster(UndoMethods):
         host = next(filter(None, (_driver(member).roster.get(agent) for member in everybody)), None)
         if host is None or (host.questions and all(question.deadline is None for question in host.questions.values())):
             return False
-        return host.turn is not None or host.next_retry() is not None
+        waits_for_replay = host.undone_effects is not None and bool(host.mailbox)
+        return host.turn is not None or host.next_retry() is not None or waits_for_replay
 
     async def idle(self) -> None:
         """Wait until no turn runs or can begin, and no message travels.

@@ -11,7 +11,7 @@ from protocol.errors import Refused, SnapshotError
 from protocol.ids import agent_id
 from protocol.json_struct import JsonStruct
 
-Cause: TypeAlias = Literal["held", "stopped", "parked", "deadlocked", "waiting"]
+Cause: TypeAlias = Literal["held", "stopped", "parked", "deadlocked", "undone", "waiting"]
 CAUSES: Final[tuple[Cause, ...]] = get_args(Cause)
 TURNS_PER_DECISION_MAX: Final = 200
 """A worker applies them without yielding to its other agents."""
@@ -37,15 +37,15 @@ class BlockedTurn(JsonStruct, kw_only=True):
     task: str
     """The token of its task, if it has one."""
     type: str
-    """The type of its message."""
+    """The type of its message. Empty if the cause is ``undone``, and no message waits yet."""
     cause: Cause
     """``waiting``, for a reply or a retry, is listed only if you ask for the turn's agent."""
     reason: str
     """For a held turn: what was recorded, and what the code asks for now."""
     can_accept: bool
-    """Whether it is held for an edit, so that `Client.accept_code` applies."""
+    """Whether `Client.accept_code` applies: it is held for an edit, or waits for undone side effects."""
     effects: list[SideEffect]
-    """Its first 50 side effects, those in doubt first."""
+    """Its first 50 side effects, those in doubt first. With the cause ``undone``, those that it waits for."""
     effect_count: int
 
 

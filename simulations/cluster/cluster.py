@@ -49,6 +49,7 @@ from simulations.oracles.recovery.placement import Placements
 from simulations.oracles.stored.durability import check_all_committed
 from simulations.oracles.suite import Oracles
 from simulations.workloads.catalog import workload_of
+from simulations.workloads.write_offs import release_if_blocked
 from simulations.world.event_queue import MS, SECOND, World
 from simulations.world.network import Network
 from simulations.world.prng import stream
@@ -844,6 +845,7 @@ class SimulatedCluster:
             and not process.scheduler.busy
             and not process.has_pending_input
             and not process.parked_steps()
+            and not process.waits_for_undone_effects()
             and not process.machine.outgoing_bytes
             and not process.machine.flush_wanted
             for process in self.processes.values()
@@ -863,6 +865,8 @@ class _TraceHandler(logging.Handler):
         if process is not None and process.alive:
             self._cluster.trace.note(process.now, process.name, f"log {record.levelname}", record.getMessage())
             self._cluster.workload.logged(record)
+            if self._cluster.workload.may_differ_in_replay:
+                release_if_blocked(process, record)
 
 
 def _restore(logger: logging.Logger, level: int, propagate: bool, handler: logging.Handler) -> None:  # noqa: FBT001 - as read

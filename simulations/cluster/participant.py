@@ -368,6 +368,13 @@ class ParticipantProcess(Process):
             return []
         return [parked.token for parked in self.participant.parked]
 
+    def waits_for_undone_effects(self) -> bool:
+        """Whether a message waits for side effects that a rollback has undone."""
+        steps = self.driver.steps if self.member and self.driver is not None else None
+        if steps is None or not steps.undone.blocked_agents():
+            return False
+        return any(map(steps.undone.waiting_message, self.scheduler.flagged()))
+
     async def settle(self, token: str, settlement: Settlement) -> Entry:
         """As `Participant.settle`."""
         return await self.participant.settle(token, settlement)

@@ -74,6 +74,8 @@ class Workload(ABC):
     """The participants' ``allow_cloudpickle``."""
     transport: type[SimulatedTransport] | None = None
     """Replaces the participants' transport."""
+    may_differ_in_replay = False
+    """Its handlers may not repeat their steps after a rollback, so an operator writes off what blocks an agent."""
     brief = False
     """Whether to end the run after `check_liveness`, skipping the general liveness checks, which double its cost."""
     real_threads: ClassVar[bool] = False

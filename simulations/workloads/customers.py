@@ -158,6 +158,7 @@ class Customer(Teller, kind="customer"):
 class Customers(WorkloadWithoutTotal):
     """The workload: a door on each participant, plus the on-demand agents."""
 
+    may_differ_in_replay = True  # a door may be gone, or be switched off
     messages: ClassVar[tuple[type, ...]] = (Visit, Once)
     has_external_effects: ClassVar[bool] = True
     kinds: ClassVar[tuple[type[Agent], ...]] = (Door,)

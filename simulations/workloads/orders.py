@@ -192,6 +192,7 @@ class Orders(AwaitedWorkload):
 
     messages: ClassVar[tuple[type, ...]] = (Order, Half, Next)
     has_external_effects: ClassVar[bool] = True
+    may_differ_in_replay = True  # a till may be gone, or be switched off
     kinds: ClassVar[tuple[type[Agent], ...]] = (Till, Desk)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:

@@ -52,7 +52,7 @@ class BlockedTurnRequests:
         return json_answer(listing("turns", page, page.rows, asked, silent))
 
     async def accept(self, request: web.Request) -> web.Response:
-        """Let held turns continue on the code that holds them.
+        """Let held turns continue on the code that holds them, and agents without their undone side effects.
 
         Returns:
             200, or 202 if it is not durable yet: `protocol.control.blocked_turns.merged_decision`.

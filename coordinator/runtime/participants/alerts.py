@@ -285,8 +285,8 @@ _TEXTS: Final = {
     UNDONE_EFFECTS: AlertText(
         "side effect is missing from its agent's state",
         "side effects are missing from their agents' state",
-        "a rollback undid its turn, and no turn has reached it again; see `cleancut steps list --agent {agent}`, and "
-        "correct the state or reverse the effect. This alert ends an hour after the rollback",
+        "a rollback undid its turn, and no turn has reached it again; see `cleancut turns list {agent}` and "
+        "`cleancut steps list --agent {agent}`, and reverse the effect or correct the state",
     ),
     RETRYING: AlertText(
         "message waits for a retry",

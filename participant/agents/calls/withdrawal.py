@@ -5,8 +5,8 @@ lacks the payment. So only a turn whose call is its sole side effect gives way. 
 that call back, and has then done nothing at all.
 
 Rules:
-    1. These calls rank below all others (`Wait.insists`). So a cycle that includes a chat or an undo command
-       is broken there, by the rule of `participant.agents.calls.deadlocks`.
+    1. These calls rank below all others (`Wait.insists`). So a cycle that includes an undo command is broken
+       there, by the rule of `participant.agents.calls.deadlocks`.
     2. Otherwise the probe that has found the cycle goes round it backwards, as an *offer*. Each agent tells its caller
        whether the request has started, and the first turn that can withdraw its call does so.
     3. In the first lap, a turn is left out if its own message is the request that waits for it, as when a handler calls
@@ -39,10 +39,8 @@ LAPS: Final = 2
 
 
 def applies_to(host: AgentHost) -> bool:
-    """Whether these rules cover an agent's current turn. Chats and undo commands handle `CallDeadlock` themselves."""
-    is_chat = host.agent.__cleancut_adapter__.transcript is not None
-    is_undo = bool(host.mailbox) and host.mailbox[0][0].type.startswith(UNDO_PREFIX)
-    return not (is_chat or is_undo)
+    """Whether these rules cover an agent's current turn. Undo commands handle `CallDeadlock` themselves."""
+    return not (host.mailbox and host.mailbox[0][0].type.startswith(UNDO_PREFIX))
 
 
 def calls_at(offer: Probe) -> tuple[Wait, Wait]:

@@ -1,151 +1,331 @@
-"""After a rollback, lets the turns that had acted run before an agent has a new side effect. No I/O.
+"""After a rollback, lets no turn pass the side effects that it has undone. No I/O.
 
 An account with 100 has paid one withdrawal of 100, and rejected a second. A rollback restores the balance, and now the
 second withdrawal arrives first. If it paid, the first would be rejected, and no state would show its payment.
 
-Rules:
-    * A turn that has used the state, and wants its first side effect, is *set aside* while its agent has undone side
-      effects that another turn may still reach. A step that gets an undone result, as in a join, is not new.
-    * Each sender's messages keep their order, so a turn does not wait for one that is queued behind it.
-    * The other turn may never come, as after a restore that drops input. So an agent waits once, for `WAIT_NS`. After
-      `WINDOW_NS` it waits only for a message or a timer that it already has.
-    * The first turn that acts ahead of an undone side effect all the same is reported.
+While an agent has such side effects (`participant.agents.failures.undone_effects`), these rules hold:
+    1. Its turns repeat in their recorded order (`participant.agents.failures.turn_order`). The next one is *due*.
+    2. Any other turn is *set aside* before its first side effect, and before it commits a change of the state.
+       Its message stays in the mailbox. A turn that gets an undone result, as in a join, is not set aside.
+    3. No time ends the wait for a side effect. Only its replay does, or an operator who writes it off.
+    4. A due turn without a side effect may never come, as if its input is left out. It is awaited for `WAIT_NS`.
+    5. The order is then unknown. Repeated work may lead to the side effects, so it commits as it arrives, until
+       one of them is `WAIT_NS` overdue. New work and new side effects always wait.
+    6. Each sender's messages keep their order, except where the rollback itself has changed it (`_Hold`).
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from enum import IntEnum
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.failures import half_done
-from participant.agents.failures.retries import holds_sender
-from participant.agents.failures.side_effects import has_acted
-from participant.agents.replay.history import decode_page
+from participant.agents.failures.retries import Fired
+from participant.agents.failures.turn_order import NAME_BYTES, TurnOrder
+from participant.agents.hosting.cancelling import mark_of
 from participant.agents.scheduling import timers
 from participant.agents.steps.rules import PLAIN, Parking
-from participant.effects.entries import Kind, step_around
+from protocol.envelope import OUTSIDE
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
-    from participant.agents.failures.retries import Message
+    from participant.agents.failures.undone_effects import UndoneEffect
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
-    from participant.effects.entries import Entry
-    from participant.effects.undone import UndoneEffects
+    from protocol.envelope import Envelope
 
 WAIT_NS: Final = 10_000_000_000
-"""Replayed turns take their recorded results, so they need far less."""
-WINDOW_NS: Final = 60_000_000_000
-SET_ASIDE: Final = "it waits until the side effects that a rollback has undone are replayed"
+"""Replayed turns take their recorded results, so the next one comes far sooner."""
 
 
 class SetAside(Parking):
-    """Ends an attempt before its first side effect. Like any `Parking`, it holds even if the handler catches it."""
+    """Ends an attempt that must wait. Like any `Parking`, it holds even if the handler catches it."""
 
-    def __init__(self, agent: str, until: int) -> None:
-        super().__init__(agent, "", "", b"", PLAIN, SET_ASIDE)
-        self.until = until
+    def __init__(self, agent: str) -> None:
+        super().__init__(agent, "", "", b"", PLAIN, "it waits for the side effects that a rollback has undone")
+
+
+class _Hold(IntEnum):
+    """Which later messages of its sender may pass a message that waits."""
+
+    NONE = 0
+    NEW_WORK = 1
+    """Repeated work passes, since it came first."""
+    INPUT = 2
+    """A message that is next passes. All input has one sender, but each participant replays its own at its own pace."""
+    ALL = 3
+
+
+class _Search(NamedTuple):
+    """A search of the mailbox that has found nothing to run. The next one continues from its end."""
+
+    length: int
+    last: Envelope
+    holds: dict[str, _Hold]
+    """By sender, the strongest hold among its messages."""
 
 
 class UndoneWork:
-    """The side effects of one agent that a rollback has undone.
+    """One agent's undone side effects, and the messages that wait for them.
 
-    `entries` are those of its undone turns. `age` is the time since the rollback, if they are loaded again later.
+    Args:
+        effects: The side effects, oldest first.
+        order: The recorded order of their turns.
+        last_restore: See `Ancestry.last_restore`.
     """
 
-    def __init__(self, undone: UndoneEffects, entries: Iterable[Entry], now: int, age: int = 0) -> None:
-        self.undone = undone
-        self.loaded_at = now
-        self.since = now - age
-        self._deadline: int | None = None
-        self._steps: dict[str, Entry] = {}
-        self._is_reported = False
-        self._callers: dict[bytes, str] = {}
-        """For each turn that has made calls, an agent that may have acted for it."""
-        by_id = {entry.token: entry for entry in entries}
-        for entry in by_id.values():
-            if has_acted(entry):
-                # A replay does not reach the steps inside a finished one, so the outermost step stands for them.
-                outermost = entry
-                while (outer := by_id.get(step_around(outermost.name))) is not None:
-                    outermost = outer
-                self._steps[outermost.token] = outermost
-            elif entry.kind is Kind.REPLAY_HISTORY and entry.result:
-                for _, request in decode_page(entry.result).requests:
-                    self._callers.setdefault(entry.message_id, request.target)
+    def __init__(self, effects: Iterable[UndoneEffect], order: TurnOrder, last_restore: int) -> None:
+        self.effects = {effect.token: effect for effect in effects}
+        self._binding = {token for token, effect in self.effects.items() if effect.binds}
+        self._by_turn: dict[bytes, set[str]] = {}
+        """By name, the turns that are still to come, each with its side effects."""
+        for effect in self.effects.values():
+            self._by_turn.setdefault(effect.turn_id[:NAME_BYTES], set()).add(effect.token)
+        self._orphans: set[str] = set()
+        """The binding side effects whose turns have ended without them."""
+        self._overdue: set[str] = set()
+        """The binding side effects that the replay has failed to reach in time. No repeated work may pass them."""
+        self._order = order
+        self._incarnation = max((effect.incarnation for effect in self.effects.values()), default=0)
+        self._was_restored = last_restore > self._incarnation
+        self._set_aside: dict[bytes, bool] = {}
+        """The ids of the messages that were set aside, each with whether it is new work."""
+        self._moved: tuple[bytes, bytes] = b"", b""
+        """The id of the message that was last moved to the head, and of the one that was in front of it."""
+        self._calling = b""
+        """The name of the last turn that has begun to repeat its calls. Its journal may not show that yet."""
+        self._search: _Search | None = None
+        self._is_blocked = False
+        self.waits_since: int | None = None
+        """Since when a message or an orphan has waited, without any progress of the replay."""
+        self._reviewed_wait: int | None = None
+        self._has_waited = False
+        """A wait has lasted for `WAIT_NS`. What does not bind is awaited no longer."""
 
-    def _open_effects(self) -> dict[bytes, str]:
-        """Name a side effect of each turn that has acted, and has neither reached that again nor ended."""
-        names = {turn: f"a call of {target}" for turn, target in self._callers.items()}
-        for step in filter(self.undone.is_unassigned, self._steps.values()):
-            names.setdefault(_owner(step), step.name)
-        return {turn: name for turn, name in names.items() if self.undone.may_run_again(turn)}
+    @property
+    def binds(self) -> bool:
+        """Whether a side effect is left that no turn may pass."""
+        return bool(self._binding)
 
-    def _awaited_turns(self) -> set[bytes]:
-        return set(self._open_effects())
+    def blocks_next_message(self, host: AgentHost) -> bool:
+        """Whether the message at the head waits, and so do all others."""
+        return self._is_blocked and host.turn is None and bool(host.mailbox)
 
-    def overtaken_by(self, turn: Turn) -> list[str]:
-        """Name the undone side effects ahead of which a turn is about to act. They are returned only once."""
-        if self._is_reported or not _may_be_set_aside(turn):
-            return []
-        effects = self._open_effects()
-        if turn.envelope.turn_id in effects or half_done.effects_of(turn.context.host, turn.envelope):
-            return []
-        self._is_reported = True
-        return sorted(set(effects.values()))
+    # --- progress -----------------------------------------------------------------------------------------------------
 
-    def deadline_for(self, turn: Turn, now: int) -> int | None:
-        """Return until when a turn that wants a new side effect is set aside. None: it continues."""
-        host = turn.context.host
-        has_waited = self._deadline is not None and now >= self._deadline
-        if has_waited or not _may_be_set_aside(turn):
-            return None
-        awaited = self._awaited_turns()
-        has_own_effects = turn.envelope.turn_id in awaited or half_done.effects_of(host, turn.envelope)
-        if has_own_effects or awaited <= _followers(host, host.mailbox[0]):
-            return None
-        if self._deadline is None:
-            is_hopeless = now >= self.since + WINDOW_NS and awaited.isdisjoint(_pending_turns(host))
-            self._deadline = now if is_hopeless else now + WAIT_NS
-        return self._deadline if now < self._deadline else None
-
-    def review(self, host: AgentHost, now: int) -> None:
-        """After a turn has ended or was set aside, release the turns that have nothing left to wait for."""
-        set_aside = [held.messages[0] for held in host.retries.held.values() if held.failure.reason == SET_ASIDE]
-        if not set_aside:
+    def accounted_for(self, token: str) -> None:
+        """A turn has reached this side effect, or it has turned out not to have happened."""
+        effect = self.effects.pop(token, None)
+        if effect is None:
             return
-        awaited = self._awaited_turns()
-        host.retries.end_backoff_of({first[0].id for first in set_aside if awaited <= _followers(host, first)})
-        # These timers have fired already. The rollback has only given them their remaining time again.
-        for timer in [timer for timer in host.timers if timer[2].id in awaited]:
-            timers.remove(host, timer)
-            host.set_timer(now, timer[2], timer[3])
+        self._binding.discard(token)
+        self._orphans.discard(token)
+        self._overdue.discard(token)
+        name = effect.turn_id[:NAME_BYTES]
+        if name in self._by_turn:
+            self._by_turn[name].discard(token)
+            if not self._by_turn[name]:
+                del self._by_turn[name]
+        self._progress()
 
-    def unreached(self, host: AgentHost | None) -> list[Entry]:
-        """The side effects that no turn has reached again or is about to, oldest first. A sleeper has no `host`."""
-        # An unfinished step counts too: it may have paid, and no turn is left to find out.
-        left = [entry for entry in self._steps.values() if self.undone.is_unassigned(entry)]
-        pending = _pending_turns(host) if left and host is not None else set()
-        return sorted((entry for entry in left if _owner(entry) not in pending), key=lambda entry: entry.claimed_at)
+    def written_off(self, effect: UndoneEffect) -> None:
+        """An operator has decided that a side effect, and so its turn, is no longer awaited."""
+        self._order.remove(effect.turn_id)
+        self.accounted_for(effect.token)
+
+    def effects_of(self, turn_id: bytes) -> list[str]:
+        """Return the ids of the side effects that a turn has yet to reach."""
+        return sorted(self._by_turn.get(turn_id[:NAME_BYTES], ()))
+
+    def calls_again(self, turn_id: bytes) -> bool:
+        """Account for a turn's undone calls, and return whether it had any. Their callees answer for the rest."""
+        calls = [token for token in self.effects_of(turn_id) if self.effects[token].is_call]
+        for token in calls:
+            self._calling = turn_id[:NAME_BYTES]
+            self.accounted_for(token)
+        return bool(calls)
+
+    def turn_over(self, turn_id: bytes) -> None:
+        """A turn has ended, and will not run again."""
+        self._set_aside.pop(turn_id, None)
+        self.calls_again(turn_id)
+        tokens = self._by_turn.pop(turn_id[:NAME_BYTES], set())
+        self._orphans |= tokens & self._binding
+        if self._order.remove(turn_id) or tokens:
+            self._progress()
+
+    def _progress(self) -> None:
+        """Try the messages again that were set aside. New work has no chance while anything binds."""
+        self.waits_since = self._search = None
+        self._set_aside = {message: True for message, is_new in self._set_aside.items() if is_new and self.binds}
+
+    def is_overdue(self, now: int) -> bool:
+        """Whether the replay has stood still for `WAIT_NS`, although something waits for it."""
+        return self.waits_since is not None and now >= self.waits_since + WAIT_NS
+
+    # --- before a turn ------------------------------------------------------------------------------------------------
+
+    def choose_next(self, host: AgentHost, now: int, is_paused: Callable[[Envelope], bool] | None) -> bool:
+        """Move a message that may run to the head of the mailbox. Return False if all must wait."""
+        self._is_blocked = False
+        if not self.effects or host.retries.is_frozen(host.mailbox):
+            return True
+        self.review(host, now)
+        if not self._waits(host, host.mailbox[0][0]):
+            self._search = None
+            return True
+        if self.waits_since is None:
+            self.waits_since = now
+        index = self._find_runnable(host, is_paused)
+        if index is None:
+            self._is_blocked = True
+            return False
+        delivery = host.mailbox[index]
+        self._moved = delivery[0].id, host.mailbox[index - 1][0].id
+        del host.mailbox[index]
+        host.mailbox.appendleft(delivery)
+        host.retries.has_reordered = True
+        return True
+
+    def review(self, host: AgentHost | None, now: int) -> bool:
+        """Apply the time limits, and return whether one has passed. A sleeper has no `host`."""
+        if self._orphans and self.waits_since is None:
+            self.waits_since = now
+        if not self.is_overdue(now) or self._reviewed_wait == self.waits_since:
+            return False
+        self._reviewed_wait = self.waits_since
+        self._has_waited = True
+        self._search = None
+        self._set_aside.clear()
+        self._overdue |= self._orphans
+        if host is not None and (due := self._due(host)):
+            if awaited := self._by_turn.get(due, set()) & self._binding:
+                self._overdue |= awaited
+            elif all(message.turn_id[:NAME_BYTES] != due for message, _ in host.mailbox):
+                self._order = TurnOrder()
+        return True
+
+    def _waits(self, host: AgentHost, message: Envelope) -> bool:
+        due = self._due(host)
+        if message.turn_id[:NAME_BYTES] == due or (host.journals and mark_of(host, message) is not None):
+            return False
+        # A recorded turn must not even begin. On another state it could be rejected, or act beyond its own records.
+        return (bool(due) and message.turn_id in self._order) or message.id in self._set_aside
+
+    def _find_runnable(self, host: AgentHost, is_paused: Callable[[Envelope], bool] | None) -> int | None:
+        """Return the index of a message that is next and may run, or else of the first one that may."""
+        mailbox = host.mailbox
+        start = 0
+        holds: dict[str, _Hold] = {}
+        known = self._search
+        if known is not None and known.length <= len(mailbox) and mailbox[known.length - 1][0] is known.last:
+            start, holds = known.length, known.holds
+        self._search = None
+        due = self._due(host)
+        first = None
+        for index, delivery in enumerate(islice(mailbox, start, None), start):
+            message = delivery[0]
+            sender = message.id.hex() if type(delivery) is Fired else message.source
+            hold = holds.get(sender, _Hold.NONE)
+            is_next = self._is_next(message, due)
+            strongest = _Hold.INPUT if is_next else _Hold.NONE if self._is_new(message) else _Hold.NEW_WORK
+            may_run = hold <= strongest and not self._waits(host, message)
+            if may_run and not (is_paused is not None and is_paused(message)):
+                if is_next or not due:
+                    return index
+                first = index if first is None else first
+            holds[sender] = max(hold, self._hold_of(message, due))
+        if first is None and is_paused is None:  # the end of a pause would outdate it
+            self._search = _Search(len(mailbox), mailbox[-1][0], holds)
+        return first
+
+    def _hold_of(self, message: Envelope, due: bytes) -> _Hold:
+        if self._is_new(message):
+            return _Hold.NEW_WORK
+        # A restore may follow a bug fix. Input at which the old code has failed must then not end up behind later
+        # input, and must not spend the money of that either. Only an operator can choose.
+        may_be_repaired = self._was_restored and self._order.was_idle_before(message.turn_id, due)
+        return _Hold.INPUT if message.source == OUTSIDE and not may_be_repaired else _Hold.ALL
+
+    def _is_next(self, message: Envelope, due: bytes) -> bool:
+        """Whether the replay has come to a message, as far as that is known."""
+        name = message.turn_id[:NAME_BYTES]
+        if not due:
+            return name in self._by_turn
+        return name == due or self._order.was_idle_before(name, due)
+
+    def awaited_timers(self, host: AgentHost) -> list[timers.Pending]:
+        """Return the timers that have fired before. The rollback has only given them their remaining time again."""
+        due = self._due(host)
+        awaited = {due} if due else self._by_turn.keys()
+        return [timer for timer in host.timers if timer[2].id[:NAME_BYTES] in awaited]
+
+    # --- during a turn ------------------------------------------------------------------------------------------------
+
+    def stops_new_effect(self, turn: Turn) -> bool:
+        """Whether a turn must be set aside before its first side effect."""
+        # It need not have used the state yet: once it has acted, nothing can set it aside.
+        waits_briefly = bool(self._by_turn) and not self._has_waited and half_done.has_used_state(turn)
+        return (self.binds or waits_briefly) and self._is_out_of_order(turn)
+
+    def stops_commit(self, turn: Turn, *, handler_continues: bool) -> bool:
+        """Whether a turn must be set aside before its commit."""
+        if not self.binds or not self._is_out_of_order(turn):
+            return False
+        host = turn.context.host
+        if turn.context.timers and self.awaited_timers(host):
+            return True  # it may cancel one of them
+        if self._is_new(turn.envelope):
+            return handler_continues or half_done.has_used_state(turn)
+        if not (host.state.touched or handler_continues):
+            return False  # it has the same result as if it had come before the side effects
+        return bool(self._due(host) or self._overdue)
+
+    def set_aside(self, host: AgentHost) -> None:
+        """Put the message at the head back in its place, where it waits."""
+        mailbox = host.mailbox
+        message = mailbox[0][0]
+        self._set_aside[message.id] = self._is_new(message)
+        moved, predecessor = self._moved
+        if moved == message.id:
+            index = next((index for index, (other, _) in enumerate(mailbox) if other.id == predecessor), 0)
+            mailbox.insert(index, mailbox.popleft())
+
+    def _is_out_of_order(self, turn: Turn) -> bool:
+        """Whether a turn can wait, and has no part in the replay at this point."""
+        host = turn.context.host
+        message = turn.envelope
+        must_stay_first = message.commits or host.retries.first_half_done(host.mailbox) or turn.context.cancelled
+        if must_stay_first or not applies_to(host, message):
+            return False
+        name = message.turn_id[:NAME_BYTES]
+        is_replayed = name == self._due(host) or name in self._by_turn or name == self._calling
+        return not (is_replayed or half_done.effects_of(host, message))
+
+    def _due(self, host: AgentHost) -> bytes:
+        return self._order.due(host) if self._binding else b""
+
+    def _is_new(self, message: Envelope) -> bool:
+        return message.taken_in > self._incarnation
+
+    # --- for operators ------------------------------------------------------------------------------------------------
+
+    def missing(self, host: AgentHost | None) -> list[UndoneEffect]:
+        """Return the side effects that no turn is about to reach, oldest first. A sleeper has no `host`."""
+        pending = _pending_turns(host) if self.effects and host is not None else set()
+        absent = [effect for effect in self.effects.values() if effect.turn_id[:NAME_BYTES] not in pending]
+        if host is not None and self.blocks_next_message(host) and not any(effect.binds for effect in absent):
+            return list(self.effects.values())  # their turns are queued behind a message that must wait
+        return absent
 
 
-def _may_be_set_aside(turn: Turn) -> bool:
-    host = turn.context.host
-    if not half_done.applies_to(host, turn.envelope) or half_done.may_be_overtaken(host):
-        return False
-    must_stay_first = host.must_succeed or turn.envelope.commits or host.retries.first_half_done(host.mailbox)
-    return half_done.has_used_state(turn) and not (must_stay_first or turn.context.cancelled)
-
-
-def _followers(host: AgentHost, message: Message) -> set[bytes]:
-    if not holds_sender(message):
-        return set()
-    return {other.turn_id for other, _ in host.unhandled() if other.source == message[0].source}
-
-
-def _owner(entry: Entry) -> bytes:
-    return entry.assignments[-1].message_id
+def applies_to(host: AgentHost, message: Envelope) -> bool:
+    """Whether these rules cover a message."""
+    return half_done.applies_to(host, message) and not (half_done.may_be_overtaken(host) or host.must_succeed)
 
 
 def _pending_turns(host: AgentHost) -> set[bytes]:
-    return {*(message.turn_id for message, _ in host.unhandled()), *(timer[2].id for timer in host.timers)}
+    messages = (*(message for message, _ in host.unhandled()), *(timer[2] for timer in host.timers))
+    return {message.turn_id[:NAME_BYTES] for message in messages}

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 from participant.agents.calls import withdrawal
 from participant.agents.failures import half_done
-from participant.agents.failures.undone_first import UndoneWork
 from participant.agents.steps.doubt import Doubt
 from participant.runtime.execution.scheduling.executor import TurnExecutor
 from participant.runtime.execution.steps import dispatch
@@ -82,19 +81,6 @@ def _not_reported(patcher: Patcher) -> None:
 def _runs_out_of_attempts(patcher: Patcher) -> None:
     """The default policy gives up a half-done turn."""
     patcher.method(half_done, "lasting_policy", lambda _: lambda *_: None)
-
-
-@mutant("new-effect-before-undone", caught_by="I170", blind=False, workload="books")
-def _never_set_aside(patcher: Patcher) -> None:
-    """After a rollback, a new payment precedes an undone one."""
-    patcher.method(UndoneWork, "deadline_for", lambda _: lambda self, turn, now, **_: None)
-
-
-@mutant("unreached-in-silence", caught_by="I170", blind=False, workload="books", world={"turns": False})
-def _unreached_not_reported(patcher: Patcher) -> None:
-    """An undone payment that no turn reaches again is not reported."""
-    patcher.method(UndoneWork, "unreached", lambda _: lambda self, host: [])
-    patcher.method(UndoneWork, "overtaken_by", lambda _: lambda self, turn: [])
 
 
 @mutant("not-done-erases-doubt", caught_by="I170", blind=False, workload="books")

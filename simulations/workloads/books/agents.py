@@ -87,6 +87,8 @@ class Relay(CaseAgent, kind="relay"):
     @handler
     async def on_order(self, ctx: Context, order: Order) -> None:
         """Send or call."""
+        if order.is_sent_once and order.name in self._services.audit.payments:
+            return
         if order.route == "send":
             ctx.send(order.agent, order)
             return

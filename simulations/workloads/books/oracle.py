@@ -4,7 +4,8 @@ It is checked when an order pays, against the state by which that order has deci
 lack a payment for two reasons, both known from the plan. In each case a dead letter or a warning must name the payment.
 
 * An operator or the failure policy has given its turn up. A rejection or a cancellation is no such reason.
-* A rollback has undone its turn, and the plan has a way not to repeat that turn (`_may_lose_undone_payment`).
+* A rollback has undone its turn, and an operator has written it off. The operator does that only if the plan has a way
+  not to repeat that turn (`may_stay_undone`), so any other block that lasts is a violation too.
 
 A handler must also never get `NotDone` for an order that has paid. A rejection or a cancellation may stop an agent
 only if its order may have paid, and not if that order has a cleanup and has run undisturbed.
@@ -42,6 +43,7 @@ class Audit:
         self.payments: dict[str, int] = {}
         """The orders that have paid, each with the incarnation of its decision."""
         self.given_up: set[str] = set()
+        self._written_off: set[str] = set()
         self.violations: list[str] = []
         self._decisions: dict[str, tuple[frozenset[str], int]] = {}
         """For each order's latest decision to pay: the payments in its state, and its incarnation."""
@@ -144,6 +146,21 @@ class Audit:
         self.note(f"{order.name} is given up")
         self.given_up.add(order.name)
 
+    def may_stay_undone(self, *, was_restored: bool) -> bool:
+        """Whether the plan has a way not to repeat a payment that a rollback has undone."""
+        orders = self._plan.orders
+        if any(order.is_sent_once and order.name in self.payments for order in orders):
+            return True
+        if any(order.cancels for order in orders):
+            return True  # the cancellation may now precede the timer
+        # Input that has failed may now succeed. After an operator's restore, later input does not pass it.
+        return was_restored and any(order.failures and order.route in {"input", "call"} for order in orders)
+
+    def writes_off(self) -> None:
+        """Record that an operator lets the agent continue without its undone payments."""
+        self.note("its undone payments are written off")
+        self._written_off.update(self.payments)
+
     def read_report(self, text: str) -> None:
         """Read a warning, or a dead letter's agent and reason."""
         agents = (self._plan.orders[0].agent, f"cashier/{self._plan.name}")
@@ -171,20 +188,12 @@ class Audit:
             if name in self.given_up:
                 self._excused.add(name)
                 self._cluster.probes.hit(f"books.given_up_{self._plan.orders[0].ending}")
-            elif precedes_rollback and self._may_lose_undone_payment(name):
+            elif precedes_rollback and name in self._written_off:
                 self._excused.add(name)
                 self._cluster.probes.hit("books.undone_payment_lost")
             else:
                 unexcused.append(f"the payment of {name}" + (", made before a rollback" if precedes_rollback else ""))
         return unexcused
-
-    def _may_lose_undone_payment(self, name: str) -> bool:
-        """Whether the rules let another order keep this undone payment from being reached again."""
-        if any(order.cancels for order in self._plan.orders):
-            return True  # the cancellation may now precede the timer
-        # An order that had run out of attempts may now succeed, and use up the balance.
-        first = self._plan.orders[0]
-        return first.name in self.given_up and first.ending in {"outage", "bounce"}
 
 
 def transfer_disagreement(plan: Plan, entries: Mapping[str, Mapping[str, int]]) -> str:

@@ -65,6 +65,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, repr_
     """The order whose timer it cancels, instead of paying."""
     pays_fee: bool = False
     """A transfer pays the bank before it calls."""
+    is_sent_once: bool = False
+    """Once it has paid, its relay does not send it again after a rollback."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,7 +100,15 @@ def generate_plans(random: Prng, *, last_fault_ms: int) -> list[Plan]:
     contests = [_contest(random, name, at_ms) for name, at_ms in starts_ms.items()]
     generate_other = random.pick((_overtaking, _transfers))
     plans = [*contests, generate_other(random, "d", start_ms())]
-    return [*(_with_hazards(random, plan) for plan in plans), _dropping(random, "e", start_ms())]
+    plans = [*(_with_hazards(random, plan) for plan in plans), _dropping(random, "e", start_ms())]
+    return [_with_forgetful_relay(random, plan) for plan in plans]
+
+
+def _with_forgetful_relay(random: Prng, plan: Plan) -> Plan:
+    first, *others = plan.orders
+    if plan.shape != "contest" or first.route != "send" or first.ending or not random.chance(2, 3):
+        return plan
+    return msgspec.structs.replace(plan, orders=(msgspec.structs.replace(first, is_sent_once=True), *others))
 
 
 def _with_hazards(random: Prng, plan: Plan) -> Plan:

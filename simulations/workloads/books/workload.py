@@ -1,7 +1,8 @@
 """Assembles the `books` workload: its cases, their customers, and an operator.
 
 The operator settles steps in doubt by the bank's book, and resumes stopped agents. It ends a turn that has stopped
-because its side effects stand. Nobody retries a dead letter.
+because its side effects stand, and writes off the undone payments that may never return. Nobody retries a
+dead letter.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from simulations.workloads.books.agents import BACKOFF, CLASSES, Count, OrderedA
 from simulations.workloads.books.oracle import INVARIANT, Audit, transfer_disagreement
 from simulations.workloads.books.plans import ATTEMPTS, OVERTAKINGS, SCHEDULE, generate_ending, generate_plans
 from simulations.workloads.books.services import Services
+from simulations.workloads.write_offs import undone_blocks, write_off
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 from simulations.world.state_forms import UnreadForms
@@ -156,6 +158,11 @@ class Books(WorkloadWithoutTotal):
         for turn in participant.parked:
             has_paid = turn.token in self._case_of(turn.agent).tokens
             await process.settle(turn.token, Happened() if has_paid else DidNotHappen())
+        for agent, preview in await undone_blocks(process):
+            audit = self._case_of(agent).audit
+            if audit.may_stay_undone(was_restored="fault.restore" in self._cluster.probes.hits):
+                audit.writes_off()
+                await write_off(process, agent, preview)
         for agent, reason in participant.stopped.items():
             if checks.STANDING_SIDE_EFFECT.name in reason:
                 await self._end_turn(process, agent, reason)
@@ -252,6 +259,7 @@ class Books(WorkloadWithoutTotal):
                 may_be_skipped = case.plan.shape == SCHEDULE and order.route == "timer" and self._has_rolled_back()
                 if order.ending in {"rejected", "cancelled"} and case.plan.shape == "contest":
                     may_be_skipped = order.name in self._acknowledged and order.agent in agents
+                may_be_skipped |= order.is_sent_once and order.name in case.audit.payments and order.agent in agents
                 if not (may_be_skipped or _has_finished(case, order, agents)):
                     text = f"{order.agent} ({case.plan.shape}) does not finish its orders"
                     return LivenessViolation(INVARIANT, text)

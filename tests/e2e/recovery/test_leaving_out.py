@@ -207,3 +207,47 @@ def test_repeated_restores_of_a_stopped_programs_declared_agents_repeat_no_step(
     program.end()
     assert orders_after("one --leave-out-all") == orders_after("latest") == orders_after("start") == ["o1"]
     assert orders_after("two") == lines("charges") == ["o1", "o2"]
+
+
+def test_a_wallet_waits_for_the_operator_only_if_its_payment_is_left_out(start, cleancut, capsys):
+    def wallet():
+        program = start("shop", program=str(Path(PROGRAM).with_name("wallet_program.py")))
+        assert heard(program) == "ready"
+        return program
+
+    def withdraw(token, cents):
+        call(program, f"{token} {cents}")
+        block_until(lambda: tasks(cleancut).get(token, ("",))[0] == "done", f"{token} is done")
+
+    def blocked():
+        return [(turn["task"], turn["effects"]) for turn in cleancut("turns list")["turns"]]
+
+    program = wallet()
+    withdraw("m1", 1)
+    cleancut("epoch trigger --name good")
+    withdraw("m2", 70)
+    cleancut("epoch restore good --yes")
+    withdraw("m3", 2)
+    assert blocked() == []
+
+    cleancut("epoch restore good --yes --leave-out m2")
+    call(program, "m4 90")
+    program.crash()
+    program = wallet()
+    block_until(lambda: [effects for _, effects in blocked()] == [[{"name": "pay(70)", "finished": True}]], "it waits")
+
+    def names_the_exit(command):
+        run([command, "--dir", "shop"])
+        return "cleancut turns accept wallet/ann" in " ".join(capsys.readouterr().out.split())
+
+    for command in ("status", "doctor"):
+        block_until(lambda command=command: names_the_exit(command), f"{command} names the exit")
+    assert lines("payments") == ["1", "70", "2"]
+
+    assert run(["turns", "accept", "--all", "--cause", "undone", "--yes", "--dir", "shop"]) == 0
+    assert "wrote off 1 undone side effect" in capsys.readouterr().out
+    block_until(lambda: tasks(cleancut)["m4"][0] == "done", "the wallet continues")
+    program.crash()
+    program = wallet()
+    withdraw("m5", 3)
+    assert lines("payments") == ["1", "70", "2", "90", "3"]

@@ -31,6 +31,11 @@ _CONSEQUENCES: Final = {
     "Rejected.",
 }
 
+_WRITE_OFF: Final = (
+    "Their agents continue with a state that lacks these side effects, and so may spend the same money again. "
+    "A turn that reaches one of them later still gets its recorded result."
+)
+
 _agents = click.argument("agents", nargs=-1, type=AGENT, metavar="[AGENT]...")
 _kind = click.option("--kind", default="", help="All agents of this kind.")
 _cause = click.option("--cause", type=click.Choice(CAUSES), help="Only turns with this cause.")
@@ -62,7 +67,7 @@ def turns() -> None:
 @_cause
 @pass_session
 def list_turns(session: Session, *, agents: tuple[str, ...], kind: str, cause: str | None) -> None:
-    """Held, stopped, parked and deadlocked turns, with their reasons and side effects.
+    """Held, stopped, parked and deadlocked turns, and agents that wait for undone side effects.
 
     For an AGENT, it also shows a turn that waits for a reply or a retry.
     """
@@ -78,13 +83,16 @@ def list_turns(session: Session, *, agents: tuple[str, ...], kind: str, cause: s
 
 @turns.command()
 @_decision_options
+@_cause
 @pass_session
 def accept(session: Session, **options: Any) -> None:  # noqa: ANN401 - those of `_decide`
     """Let held turns continue on the code that runs now, after a preview of what differs.
 
     A step that may repeat a recorded side effect still waits for a decision. The next undeclared edit holds them again.
+
+    An agent that waits for side effects which a rollback has undone continues without them.
     """
-    _decide(session, "accept", cause=None, **options)
+    _decide(session, "accept", **options)
 
 
 @turns.command()
@@ -137,8 +145,13 @@ def _decide(
     if not session.as_json:
         _print_turns(selected)
         say("")
-        say(f"This would {'end' if action == 'end' else 'accept the new code for'} {plural(len(selected), 'turn')}.")
-        say(_CONSEQUENCES[action])
+        turns, undone = _count(action, selected)
+        if turns:
+            say(f"This would {'end' if action == 'end' else 'accept the new code for'} {plural(turns, 'turn')}.")
+            say(_CONSEQUENCES[action])
+        if undone:
+            say(f"This would write off {plural(undone, 'undone side effect')}.")
+            say(_WRITE_OFF)
     if dry_run:
         if session.as_json:
             print_json({**found, "turns": selected})
@@ -150,10 +163,20 @@ def _decide(
     _report(session, action, {**_send(session, action, selected, why), "unanswered": found["unanswered"]})
 
 
+def _count(action: str, rows: list[dict[str, Any]]) -> tuple[int, int]:
+    """Return how many turns a decision applies to, and how many undone side effects it writes off."""
+    undone = [row["effect_count"] for row in rows if action == "accept" and row["cause"] == "undone"]
+    return len(rows) - len(undone), sum(undone)
+
+
+def _exits(row: dict[str, Any]) -> list[str]:
+    return [action for action, applies in (("accept", row["can_accept"]), ("end", row["type"])) if applies]
+
+
 def _select(found: dict[str, Any], action: str, agents: tuple[str, ...], ids: tuple[str, ...]) -> list[dict[str, Any]]:
     """Return the turns to decide. Whatever was named must be among them."""
-    rows = [row for row in found["turns"] if (action == "end" or row["can_accept"]) and (not ids or row["id"] in ids)]
-    wanted = "blocked turn" if action == "end" else "turn that is held for an edit"
+    rows = [row for row in found["turns"] if action in _exits(row) and (not ids or row["id"] in ids)]
+    wanted = "blocked turn" if action == "end" else "turn that is held for an edit or for undone side effects"
     if stale := sorted(set(ids) - {row["id"] for row in rows}):
         problem = f"no {wanted} has the id {stale[0]}; the turn or its code may have changed since the preview"
     elif missing := sorted(set(agents) - {row["agent"] for row in rows}):
@@ -191,7 +214,11 @@ def _report(session: Session, action: str, result: dict[str, Any]) -> None:
     if session.as_json:
         print_json(result)
     else:
-        say(f"{_PAST[action]} {plural(len(result['turns']), 'turn')}")
+        turns, undone = _count(action, result["turns"])
+        if turns or not undone:
+            say(f"{_PAST[action]} {plural(turns, 'turn')}")
+        if undone:
+            say(f"wrote off {plural(undone, 'undone side effect')}")
         if action == "end" and result["turns"]:
             print_pairs([(row["agent"], f"side effects: {_effects(row)}") for row in result["turns"]])
         for agent, why in result["skipped"].items():
@@ -210,10 +237,10 @@ def _print_turns(rows: list[dict[str, Any]]) -> None:
         print_pairs(
             [
                 ("agent", row["agent"]),
-                ("message", row["type"] + (f", in the task {row['task']}" if row["task"] else "")),
+                ("message", (row["type"] or "none yet") + (f", in the task {row['task']}" if row["task"] else "")),
                 (row["cause"], row["reason"]),
                 ("side effects", _effects(row)),
-                ("exits", "accept or end" if row["can_accept"] else "end"),
+                ("exits", " or ".join(_exits(row))),
                 ("id", row["id"]),
             ]
         )

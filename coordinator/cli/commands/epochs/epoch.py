@@ -331,7 +331,11 @@ def offline_options(function: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option("--allow-unclaimed", is_flag=True, help="Discard agents that no participant can host.")
 @click.option(
-    "--leave-out", multiple=True, metavar="TOKEN", help="Do not handle this later input again. May be repeated."
+    "--leave-out",
+    multiple=True,
+    metavar="TOKEN",
+    help="Do not handle this later input again. May be repeated. "
+    "An agent whose side effects it has made then waits for `cleancut turns accept`.",
 )
 @click.option("--leave-out-all", is_flag=True, help="Skip all input that arrived after the epoch.")
 @click.option("--allow-reordering", is_flag=True, help="Accept that newer input overtakes a departed worker's.")

@@ -99,6 +99,8 @@ def restore(session: Session, wanted: RestoreOptions) -> None:
     if session.as_json:
         print_json(document)
     _print_result(session, document)
+    if wanted.choice and not session.as_json:
+        note("if that input has had side effects, their agents wait for `cleancut turns accept --all --cause undone`")
 
 
 def _resolved(session: Session, number: int | str) -> int:

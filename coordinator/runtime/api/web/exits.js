@@ -7,7 +7,7 @@ import { useState } from "./vendor/hooks.js";
 // The limit of one decision.
 const TURNS_MAX = 200;
 /** A parked turn is shown with its step in doubt. */
-export const LISTED_CAUSES = "held,stopped,deadlocked";
+export const LISTED_CAUSES = "held,stopped,deadlocked,undone";
 const ACTIONS = {
   accept: {
     verb: "Accept the new code",
@@ -16,6 +16,13 @@ const ACTIONS = {
       "The turn continues on the code that runs now. It ignores an answer or a message that it does not ask for, " +
       "even a refusal. An edited step or question may get the recorded result, and an edited wait may end at once. " +
       "A step that may repeat a side effect still waits for a decision.",
+  },
+  writeOff: {
+    verb: "Continue without them",
+    past: "Wrote off the undone side effects for",
+    effect:
+      "The agent continues with a state that lacks these side effects, and so may spend the same money again. " +
+      "A turn that reaches one of them later still gets its recorded result.",
   },
   end: {
     verb: "End without cleanup",
@@ -49,7 +56,7 @@ export function ExitButton({ action, query, label = ACTIONS[action].verb }) {
   }
   async function prepare() {
     const page = await request(v1("blocked-turns", { ...query, limit: TURNS_MAX }));
-    const turns = page.turns.filter((turn) => action === "end" || turn.can_accept);
+    const turns = page.turns.filter((turn) => (action === "end" ? turn.type : turn.can_accept));
     if (!turns.length) {
       return `No such turn was found. ${(page.unanswered ?? []).map(({ why }) => why).join(" ")}`;
     }
@@ -61,7 +68,7 @@ export function ExitButton({ action, query, label = ACTIONS[action].verb }) {
       return "No turn was selected.";
     }
     const body = { turns: Object.fromEntries(chosen.map(({ agent, id }) => [agent, id])), why: values.why };
-    const { decided, skipped, durable } = await request(v1(["blocked-turns", action]), { body });
+    const { decided, skipped, durable } = await request(v1(["blocked-turns", action === "end" ? "end" : "accept"]), { body });
     return [
       `${past} ${plural(decided.length, "turn")}.`,
       ...Object.entries(skipped).map(([agent, why]) => `Skipped ${agent}: ${why}.`),
@@ -107,7 +114,10 @@ export function KindButtons({ rows, more }) {
   const shown = [...kinds].filter(([, turns]) => more || turns.length > 1);
   return isOperator() && shown.map(([kind, turns]) => html`
     <footer class="row" key=${kind}>
-      ${turns.some((turn) => turn.can_accept) && html`
+      ${turns.some((turn) => turn.cause === "undone") && html`
+        <${ExitButton} action="writeOff" query=${{ kind, cause: "undone" }} label="Continue all of ${kind}" />
+      `}
+      ${turns.some((turn) => turn.can_accept && turn.cause === "held") && html`
         <${ExitButton} action="accept" query=${{ kind, cause: "held" }} label="Accept for all of ${kind}" />
       `}
       <${ExitButton} action="end" query=${{ kind, cause: LISTED_CAUSES }} label="End all of ${kind}" />

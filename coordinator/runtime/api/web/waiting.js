@@ -235,8 +235,10 @@ const BlockedTurn = ({ row }) => html`
   <${Item} row=${row} more=${html`<${Badge} word=${row.cause} tone="warn" /><span>${row.type}</span>`}>
     <${TurnDetails} turn=${row} />
     <div class="row">
-      ${row.can_accept && html`<${ExitButton} action="accept" query=${{ agent: row.agent }} />`}
-      <${ExitButton} action="end" query=${{ agent: row.agent }} />
+      ${row.can_accept && html`
+        <${ExitButton} action=${row.cause === "undone" ? "writeOff" : "accept"} query=${{ agent: row.agent }} />
+      `}
+      ${row.type && html`<${ExitButton} action="end" query=${{ agent: row.agent }} />`}
     </div>
   <//>
 `;

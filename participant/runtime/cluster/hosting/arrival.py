@@ -198,7 +198,6 @@ class Arrival(Part):
             self._steps.resumed(
                 hosts,
                 command.ancestry,
-                former=command.part.participant,
                 logged=self._turn_log is not None,
                 shards=command.shards,
             )

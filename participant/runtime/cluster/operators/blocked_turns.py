@@ -19,6 +19,7 @@ from participant.agents.calls.journal import record_call
 from participant.agents.failures import blocked
 from participant.agents.failures.policies import with_note
 from participant.agents.failures.side_effects import describe_effects
+from participant.agents.failures.undone_effects import describe_block
 from participant.agents.replay import acceptance
 from protocol.control.alerts import one_line
 from protocol.control.blocked_turns import WHY_CHARS_MAX
@@ -31,6 +32,7 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.agents.failures.undone_effects import UndoneEffect
     from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
     from participant.runtime.cluster.operators.failures import Failures
@@ -65,17 +67,22 @@ class BlockedTurns:
     async def _list(self, query: ListTurns) -> dict[str, Any]:
         before = cursor_of(query.before)
         hosts = self._hosts([query.agent]) if query.agent else self._scheduler.needing_attention()
-        wanted = [host for host in hosts if self._matches(host, query) and (before is None or _cursor(host) < before)]
+        agents: dict[str, None] = {host.id: None for host in hosts if self._matches(host, query)}
+        agents |= dict.fromkeys(self._waiting_for_undone(query))
+        wanted = [agent for agent in agents if before is None or _cursor(agent) < before]
         first = heapq.nlargest(query.limit + 1, wanted, key=_cursor)
-        await self._load_ledger(first)
-        turns = ((host, self._describe(host)) for host in first)
-        rows = ({**msgspec.to_builtins(turn), "cursor": str(_cursor(host))} for host, turn in turns if turn is not None)
+        await self._load_ledger(self._hosts(first))
+        turns = filter(None, map(self._describe, first))
+        rows = ({**msgspec.to_builtins(turn), "cursor": str(_cursor(turn.agent))} for turn in turns)
         page = page_of(rows, query.limit)
         return {"turns": page.rows, "more": page.more}
 
     def _hosts(self, agents: Iterable[str]) -> list[AgentHost]:
         scheduled = self._scheduler.queue.agents
         return [scheduled[agent].host for agent in agents if agent in scheduled]
+
+    def _host(self, agent: str) -> AgentHost | None:
+        return next(iter(self._hosts([agent])), None)
 
     def _matches(self, host: AgentHost, query: ListTurns) -> bool:
         if query.kind and not host.id.startswith(f"{query.kind}/"):
@@ -90,9 +97,27 @@ class BlockedTurns:
         is_working = host.turn is not None and not self._scheduler.only_waits(host)
         return None if found is not None and found[0] == "waiting" and is_working else found
 
-    def _describe(self, host: AgentHost) -> BlockedTurn | None:
-        found = self._cause_of(host)
-        return None if found is None else blocked.describe_turn(host, *found, self._entries_of(host))
+    def _waiting_for_undone(self, query: ListTurns) -> list[str]:
+        """Such an agent is listed before a message waits, and while it sleeps, so that one decision releases all."""
+        if self._steps is None or (query.causes and "undone" not in query.causes):
+            return []
+        agents = (agent for agent in self._steps.undone.blocked_agents() if query.agent in {"", agent})
+        return [agent for agent in agents if agent.startswith(query.kind and f"{query.kind}/") and self._undone(agent)]
+
+    def _undone(self, agent: str) -> list[UndoneEffect]:
+        """Return the undone side effects that block an agent, unless its first turn is blocked for another cause."""
+        host = self._host(agent)
+        if self._steps is None or (host is not None and self._cause_of(host) is not None):
+            return []
+        return self._steps.undone.blocking(agent, host)
+
+    def _describe(self, agent: str) -> BlockedTurn | None:
+        host = self._host(agent)
+        if host is not None and (found := self._cause_of(host)) is not None:
+            return blocked.describe_turn(host, *found, self._entries_of(host))
+        if self._steps is None or not (effects := self._undone(agent)):
+            return None
+        return describe_block(agent, None if host is None else self._steps.undone.waiting_message(host), effects)
 
     def _entries_of(self, host: AgentHost) -> list[Entry]:
         return self._entries[host.mailbox[0][0].turn_id]
@@ -119,32 +144,45 @@ class BlockedTurns:
         skipped: dict[str, str] = {}
         apply = self._accept if decision.action == "accept" else self._end
         why = one_line(decision.why, WHY_CHARS_MAX)
-        for host in self._hosts(decision.turns):
+        written_off: dict[str, list[UndoneEffect]] = {}
+        for agent, preview in decision.turns.items():
+            turn = self._describe(agent)
+            host = self._host(agent)
+            if host is None and turn is None:
+                continue  # another participant may have it
             try:
-                self._failures.require_decidable(host.id)
-                self._require_unchanged(host, decision.turns[host.id])
-                apply(host, decision.by, why)
+                self._failures.require_decidable(agent)
+                turn = _require_unchanged(turn, preview)
+                if decision.action == "accept" and turn.cause == "undone":
+                    written_off[agent] = self._undone(agent)
+                else:
+                    apply(_require_message(host, turn), decision.by, why)
             except Refused as refusal:
-                skipped[host.id] = str(refusal)
+                skipped[agent] = str(refusal)
             else:
-                decided.append(host.id)
+                decided.append(agent)
+        await asyncio.gather(*(self._write_off(*item, decision.by, why) for item in written_off.items()))
         closing = None if self._steps is None else self._steps.closing_ended
-        is_durable = not decided or await self._failures.durable(DECISION_SECONDS)
+        is_durable = len(decided) == len(written_off) or await self._failures.durable(DECISION_SECONDS)
         if decided and closing is not None:
             await asyncio.wait([closing])
         return {"turns": decided, "skipped": skipped, "durable": is_durable}
 
     async def _prepare_end(self, steps: StepRunner, host: AgentHost, decision: DecideTurns) -> None:
-        turn = self._describe(host)
-        if turn is not None and turn.id == decision.turns[host.id]:
+        turn = self._describe(host.id)
+        if turn is not None and turn.type and turn.id == decision.turns[host.id]:
             await steps.prepare_end(host)
 
-    def _require_unchanged(self, host: AgentHost, preview: str) -> None:
-        turn = self._describe(host)
-        if turn is None:
-            raise Refused("not-decided", "it has no blocked turn any more")
-        if turn.id != preview:
-            raise Refused("not-decided", "its turn or its code has changed since the preview; look at it again")
+    async def _write_off(self, agent: str, effects: list[UndoneEffect], by: str, why: str) -> None:
+        assert self._steps is not None, "it has undone steps"
+        names = one_line(", ".join(effect.shown for effect in effects))
+        reason = with_note(f"its undone side effects were written off{why and f' ({why})'}", f"They are {names}")
+        host = self._host(agent)
+        waiting = None if host is None else self._steps.undone.waiting_message(host)
+        if host is not None and host.history is not None and waiting is not None:
+            host.history.decided(host, waiting, RETRIED, by, reason)
+        await self._steps.undone.write_off(agent, effects)
+        log.warning("agent %s continues: %s has decided that %s", agent, by, reason)
 
     def _accept(self, host: AgentHost, by: str, why: str) -> None:
         version = blocked.edited_version(host)
@@ -182,5 +220,19 @@ class BlockedTurns:
             self._failures.start_again(host, "the turn that stopped it was ended")
 
 
-def _cursor(host: AgentHost) -> Cursor:
-    return Cursor(0, blake3(host.id.encode()).hexdigest(length=16))
+def _require_unchanged(turn: BlockedTurn | None, preview: str) -> BlockedTurn:
+    if turn is None:
+        raise Refused("not-decided", "it has no blocked turn any more")
+    if turn.id != preview:
+        raise Refused("not-decided", "its turn or its code has changed since the preview; look at it again")
+    return turn
+
+
+def _require_message(host: AgentHost | None, turn: BlockedTurn) -> AgentHost:
+    if host is None or not turn.type:
+        raise Refused("not-decided", "no message waits yet, so there is no turn to end; it can be accepted")
+    return host
+
+
+def _cursor(agent: str) -> Cursor:
+    return Cursor(0, blake3(agent.encode()).hexdigest(length=16))

@@ -173,8 +173,8 @@ class CallRequests:
         if is_new and run.cancelling.is_deferred and run.cancelling.holds(operation):
             await run.cancelling.hold(operation)
         if not is_read:
-            if caller.host.undone_effects is not None and self._steps is not None and not run.history.requests:
-                self._steps.undone.before_new_effect(context)  # side effects that a rollback has undone go first
+            if caller.host.undone_effects is not None and self._steps is not None:
+                self._steps.undone.before_call(run)  # side effects that a rollback has undone go first
             call.record(request.id)
             # The callee may act on the request, so everything that led to it must be durable first. With logged turns,
             # the request leaves only after a sync of the same log.

@@ -70,7 +70,7 @@ class DeadlockDetector:
         self._writer = writer
         self._may_send = may_send
         self.withdrawals = Withdrawals(clock, writer, cancelling, self._signal_if_reachable, reschedule)
-        self.held = HeldCallers(self._signal_if_reachable, clock.stamp, reschedule, self.withdrawals)
+        self.held = HeldCallers(self._signal_if_reachable, clock.stamp, self.withdrawals)
         self._deadlocks: dict[str, tuple[int, str]] = {}
         """Agent whose call completed a deadlock cycle -> detection time and a description of the cycle."""
 
@@ -108,8 +108,6 @@ class DeadlockDetector:
             cycle = format_cycle(probe.path)
             log.warning("deadlock: agents wait for each other, so the call of %s fails: %s", agent, cycle)
             self._deadlocks[agent] = self._clock.now(), cycle
-            if caller.host.turn is not None:
-                caller.host.turn.cycle = probe
             for wait in [wait for wait in caller.waits_for_turns if wait.target == first.target]:
                 self._writer.fail(caller, wait, CallDeadlock, cycle)
 

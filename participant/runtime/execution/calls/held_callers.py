@@ -29,7 +29,6 @@ class HeldCallers:
     Args:
         signal: Sends a signal from an agent, if its target is reachable. Takes the target, the type and the body.
         stamp: Returns the time for a new call.
-        reschedule: Runs an agent whose backoff has ended early.
         withdrawals: Breaks the cycles among ordinary handlers.
     """
 
@@ -37,21 +36,16 @@ class HeldCallers:
         self,
         signal: Callable[[AgentHost, str, str, object], None],
         stamp: Callable[[], int],
-        reschedule: Callable[[AgentHost], None],
         withdrawals: Withdrawals,
     ) -> None:
         self._withdrawals = withdrawals
         self._signal = signal
         self._stamp = stamp
-        self._reschedule = reschedule
 
-    def attempt_failed(self, host: AgentHost, cycle: Probe | None) -> None:
-        """Break the cycle that has failed a half-done turn's attempt, or look for one."""
+    def attempt_failed(self, host: AgentHost) -> None:
+        """Let the waiting request pass a turn that has withdrawn its call, or look for a cycle."""
         if host.retries.passing:
             self._withdrawals.give_way(host)
-        if cycle is not None:
-            self._break(host, cycle)
-            return
         for wait in oldest_by_target(_unanswered_calls(host)):
             # As the newest call, it passes all others.
             now = self._stamp()
@@ -72,10 +66,8 @@ class HeldCallers:
 
     def _break(self, host: AgentHost, cycle: Probe) -> None:
         still_waits = any(wait.request == cycle.path[0].request for wait in _unanswered_calls(host))
-        if still_waits and withdrawal.applies_to(host):
+        if still_waits:
             self._withdrawals.cycle_found(host, cycle)
-        elif still_waits and half_done.let_pass(host, cycle.path[-1].request):
-            self._reschedule(host)
 
 
 def _unanswered_calls(host: AgentHost) -> list[Wait]:

@@ -6,7 +6,8 @@ Before each turn, the message at the head of the mailbox passes these checks in 
     3. Its task is not paused. Otherwise it waits, and a message of another task may overtake it.
     4. It is not cancelled. Otherwise it is dropped, unless an earlier run has left something to clean up.
     5. This version of the code may handle it. Otherwise it waits for another version, or is refused.
-    6. There is capacity for it. This comes last, so that a message that will not run uses up none.
+    6. It need not wait for side effects that a rollback has undone. Otherwise another message may overtake it.
+    7. There is capacity for it. This comes last, so that a message that will not run uses up none.
 
 If a check changes the head, all checks start again. If it makes the agent wait, the agent is not queued again here:
 whoever ends that wait queues it.
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.commit_batch import CommitBatch
     from participant.runtime.execution.scheduling.executor import TurnExecutor
     from participant.runtime.execution.scheduling.ready_queue import ReadyQueue, ScheduledAgent
+    from participant.runtime.execution.scheduling.replay_gate import ReplayGate
     from participant.runtime.execution.scheduling.wake_ups import WakeUps
     from participant.runtime.execution.steps.runner import StepRunner
 
@@ -66,6 +68,7 @@ class BurstRunner:
         executor: TurnExecutor,
         cancelling: Canceller,
         steps: StepRunner | None,
+        replays: ReplayGate | None,
     ) -> None:
         self._stopwatch = clock.stopwatch
         self._queue = queue
@@ -76,6 +79,7 @@ class BurstRunner:
         self._executor = executor
         self._cancelling = cancelling
         self._steps = steps
+        self._replays = replays
         self._flows = admission.flows
         self.check_version: Callable[[AgentHost], bool] | None = None
         """Returns False if it has held or refused an agent's next message. It is None while nothing needs that."""
@@ -113,7 +117,7 @@ class BurstRunner:
                 break
             # Most messages have nothing that another check could object to, and save that call.
             may_be_marked = mailbox[0][0].headers or host.journals or self._admission.controls is not None
-            if may_be_marked or needs_admission or self.check_version is not None:
+            if may_be_marked or needs_admission or self.check_version is not None or host.undone_effects is not None:
                 head = self._check_head(scheduled, needs_admission=needs_admission)
                 if head is _Head.WAITS:
                     break
@@ -146,7 +150,7 @@ class BurstRunner:
             self._queue.enqueue(scheduled)
 
     def _check_head(self, scheduled: ScheduledAgent, *, needs_admission: bool) -> _Head:
-        """Apply checks 2 to 6 to the next message of a free agent."""
+        """Apply checks 2 to 7 to the next message of a free agent."""
         host = scheduled.host
         mailbox = host.mailbox
         message = mailbox[0][0]
@@ -175,6 +179,13 @@ class BurstRunner:
         if self.check_version is not None and not self.check_version(host):
             host.wait_until = 0  # a retry that is already due would wake the agent in a loop
             return _Head.CHANGED if host.version_hold is None else _Head.WAITS
+
+        if host.undone_effects is not None and self._replays is not None:
+            if not self._replays.choose_next(scheduled, controls):
+                host.wait_until = 0  # as above
+                return _Head.WAITS
+            if mailbox[0][0] is not message:
+                return _Head.CHANGED
 
         if needs_admission and not self._admission.allows(host):
             host.wait_until = 0  # as above

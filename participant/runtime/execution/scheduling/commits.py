@@ -110,10 +110,10 @@ class Commits:
         if context.sends:
             await run.store.record_beginning()
         while True:
-            unmatched = await self._with_files(context, run, passed)
-            if not unmatched or self._steps is None:
-                break
             try:
+                unmatched = await self._with_files(context, run, passed)
+                if not unmatched or self._steps is None:
+                    break
                 await self._steps.check_commit(host, context, unmatched)
             except Parking as parking:
                 run.park(parking)

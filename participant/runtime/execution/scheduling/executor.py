@@ -302,8 +302,6 @@ class TurnExecutor:
                 self._committed(scheduled, turn, result)
         self._batch.flush()
         self._queue.enqueue(scheduled)
-        if scheduled.host.undone_effects is not None and scheduled.host.retries:
-            self._failures.review_set_aside(scheduled.host)
         if scheduled.host.timers or scheduled.host.retries:
             self._wake_ups.schedule(scheduled)
         self._listener.wake()

@@ -99,7 +99,7 @@ class FailedTurns:
             return
         if turn.refused_drop is not None:
             error = turn.refused_drop
-        if calls is not None and isinstance(calls.parking, SetAside):
+        if isinstance(error if calls is None else calls.parking or error, SetAside):
             self._set_aside(scheduled.host, turn, error)
         else:
             self._apply_failure_policy(scheduled, turn, error)
@@ -126,16 +126,13 @@ class FailedTurns:
         """Try an agent's next message again once its ledger entries are loaded."""
         self._unblock_when_loaded(scheduled, scheduled.host.mailbox[0][0].turn_id)
 
-    def review_set_aside(self, host: AgentHost) -> None:
-        """After a turn has ended, release the turns that were set aside for it."""
-        if self._steps is not None:
-            self._steps.undone.turn_ended(host)
-
     def _set_aside(self, host: AgentHost, turn: Turn, error: BaseException) -> None:
         outcome = turn.rollback(error, self._clock.now())
         self._queue.flag(host)
         if isinstance(outcome, Stopped):  # its `restore` has raised
             self._report_final_failure(host, outcome)
+        elif self._steps is not None and (work := self._steps.undone.work_of(host)) is not None:
+            work.set_aside(host)
 
     def _apply_failure_policy(self, scheduled: ScheduledAgent, turn: Turn, error: BaseException) -> None:
         self.count += 1
@@ -173,7 +170,7 @@ class FailedTurns:
             self._batch.flush()  # the failure is logged next, after the turns that preceded it
             self._listener.turn_to_retry(turn.envelope, outcome)
             self._calls.notices.to_retry(turn.envelope, outcome.reason)
-            self._calls.deadlocks.held.attempt_failed(scheduled.host, turn.cycle)
+            self._calls.deadlocks.held.attempt_failed(scheduled.host)
             self._wake_ups.schedule(scheduled)
             return
         if self._errors.is_new(log, logging.INFO, scheduled.host.id, "failed turns", outcome.reason):

@@ -55,6 +55,7 @@ from participant.runtime.execution.scheduling.guarded_tasks import agent_of
 from participant.runtime.execution.scheduling.handler_tasks import HandlerTasks
 from participant.runtime.execution.scheduling.mailboxes import Mailboxes
 from participant.runtime.execution.scheduling.ready_queue import ReadyQueue, ScheduledAgent
+from participant.runtime.execution.scheduling.replay_gate import ReplayGate
 from participant.runtime.execution.scheduling.suspender import Suspender
 from participant.runtime.execution.scheduling.throttler import Throttler
 from participant.runtime.execution.scheduling.wake_ups import WakeUps
@@ -214,6 +215,7 @@ class TurnScheduler(Part):
             executor=self.executor,
             cancelling=self._cancelling,
             steps=steps,
+            replays=None if steps is None else ReplayGate(clock, self.queue, self.blocker, listener, steps),
         )
         self.suspender = Suspender(
             clock=clock,
@@ -532,8 +534,6 @@ class TurnScheduler(Part):
         if host.agent.__cleancut_fallback__:
             self.calls.environment.workflow_committed(host, message)
         self._batch.flush()
-        if host.undone_effects is not None and host.retries:
-            self._failures.review_set_aside(host)
         self._wake_ups.schedule(self.queue.agents[host.id])
         self.reschedule(host.id)
 
@@ -631,8 +631,11 @@ class TurnScheduler(Part):
 
     @property
     def waiting(self) -> int:
-        """Number of agents with a message that waits for its next attempt."""
-        return sum(1 for host in self.needing_attention() if host.next_retry() is not None)
+        """Number of agents with a message that waits for its next attempt, or for a replay that is not overdue."""
+        return sum(
+            host.next_retry() is not None or (self._steps is not None and self._steps.undone.expects_replay(host))
+            for host in self.needing_attention()
+        )
 
     @property
     def timers_noted(self) -> int:

@@ -941,7 +941,9 @@ def _is_first_execution(state: _CallState, do: Do) -> bool:
     if not isinstance(call, StepCall) or not is_side_effect(call.traits):
         return False
     undone = state.host.undone_effects
-    return not state.run.records.was_started(call.position) and undone is not None and not undone.was_given(do.token)
+    if undone is None or undone.is_unclear(call.position_id):
+        return False  # an operator is asked whether it is an undone step
+    return not (state.run.records.was_started(call.position) or undone.was_given(do.token))
 
 
 def _is_own_outcome(entry: Entry, call: Call) -> bool:

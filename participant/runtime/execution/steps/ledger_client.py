@@ -9,6 +9,7 @@ from functools import partial
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
+from participant.agents.failures import turn_order
 from participant.agents.failures.policies import Backoff
 from participant.agents.replay.history import encode
 from participant.agents.steps.interrupted import is_abandoned_tool, needing_no_decision
@@ -223,6 +224,7 @@ class LedgerClient:
             places=() if token == call.position_id else (self.place(agent, context, call),),
             traits=encode(call.traits),
             origin=context.origin,
+            order=turn_order.record(context),
         )
 
     def new_page(self, context: Context, history: ReplayHistory, token: str, number: int, page: bytes) -> Entry:
@@ -248,6 +250,7 @@ class LedgerClient:
             result=page,
             ended_at=now,
             after=self._epoch(),
+            order=b"" if context.closed else turn_order.record(context),
         )
 
 

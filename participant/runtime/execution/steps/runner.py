@@ -23,7 +23,6 @@ from participant.agents.hosting.host import files_of
 from participant.agents.replay.history import decode_page, is_dormant
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given, finished_of
-from participant.effects.coverage import SHARED, is_shared
 from participant.effects.entries import (
     Kind,
     State,
@@ -79,6 +78,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn
     from participant.agents.replay.history import ReplayHistory
     from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.rules import Call, TurnSteps
@@ -188,7 +188,7 @@ class StepRunner(Part):
         self.end_questions = self._leftovers.turn_ended
         self.dead_letter_dropped = self._leftovers.dead_letter_dropped
         self.histories = HistoryPages(self._ledger, self.tokens, cluster, self.spawn, self.gate.flows)
-        self.undone = UndoneWatch(self._ledger, hosts, self._is_here)
+        self.undone = UndoneWatch(self._ledger, self.tokens, hosts, self._is_here, self.spawn)
         self.doubts = DoubtWatch(self._ledger, hosts, self._is_interrupted, self.spawn)
         self.dispatcher = Dispatcher(
             self,
@@ -271,6 +271,9 @@ class StepRunner(Part):
         kind, name, ordinal, key = position
         return round_token(effect_token(self._cluster(), lineage, turn_id, Kind(kind), name, ordinal, key), number)
 
+    def before_commit(self, turn: Turn, *, handler_continues: bool) -> None:
+        self.undone.before_commit(turn, handler_continues=handler_continues)
+
     def release(self, token: str) -> None:
         self._running.abandon(token, repeatable=True)
         self.doubts.settled(token)
@@ -300,6 +303,8 @@ class StepRunner(Part):
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
+        if context.host.undone_effects is not None:
+            self.undone.turn_closes(context, calls.tokens)
         history = run.history if run is not None and run.store.in_ledger else None
         if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
@@ -455,9 +460,9 @@ class StepRunner(Part):
         self.questions.check(self._hosts)
 
     def resumed(
-        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, former: str, logged: bool, shards: Shards = NO_SHARDS
+        self, hosts: Sequence[AgentHost], ancestry: Ancestry, *, logged: bool, shards: Shards = NO_SHARDS
     ) -> None:
-        """Load the undone steps of agents that `former` has handed over. They may have turns to repeat."""
+        """Load the undone steps of agents that were handed over. They may have turns to repeat."""
         self.questions.check(hosts)
         self.doubts.check_soon()
         may_have_undone = ancestry.incarnation != 1 or logged
@@ -466,14 +471,13 @@ class StepRunner(Part):
         if not (self.extras.has_places and (may_have_undone or has_open_turns)):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
-        has_all_steps = former == self._fence().participant or is_shared(self.extras.ledger_name or SHARED)
         earlier = self.tokens.loading
         undone = self.tokens.expect(hosts, shards)
 
         async def learn() -> None:
             if earlier is not None:
                 await earlier
-            await self._load_undone(history, undone, has_all_steps=has_all_steps)
+            await self._load_undone(history, undone)
 
         self.tokens.loading = self._start_task(learn())
 
@@ -712,6 +716,7 @@ class StepRunner(Part):
         if any(host.id == settled.entry.agent and host.turn is not None for host in self._hosts):
             self._settled_early.add(token)
         self.doubts.settled(token)
+        self.undone.outcome_known(settled.entry)
         return settled
 
     async def accept(self, token: str, intent: bytes) -> Known:
@@ -806,16 +811,14 @@ class StepRunner(Part):
             self._unreported_rollback = None
             self._rollbacks_reported.set()
 
-    async def _load_undone(
-        self, history: RecoveryHistory, undone: PendingLoad, base: int | None = None, *, has_all_steps: bool = True
-    ) -> None:
+    async def _load_undone(self, history: RecoveryHistory, undone: PendingLoad, base: int | None = None) -> None:
         await self._reopen()
         # Steps of undone turns keep running. Wait for their claims, or the read below would miss them.
         await self._caller.wait_claimed()
         if history.ancestry.left_out:
             await self.questions.withdraw_left_out(history)
         entries = await self.tokens.load(history, undone)
-        self.undone.learn(self.tokens.loaded_for(undone), entries, history, base, has_all_steps=has_all_steps)
+        self.undone.learn(self.tokens.loaded_for(undone), entries, history, base)
         self.questions.interrupted.learn(entries, self.questions.sleeping.is_here)
         for host in undone.hosts:
             self.questions.withdraw_orphans(host)

@@ -192,11 +192,15 @@ class TokenLookup:
             agent: effects for agent, effects in self._absent.items() if effects.unread or not effects.empty
         }
 
+    def reader(self, agent: str) -> UndoneReader | None:
+        """Return a reader of the archive, if that has more undone steps than were loaded."""
+        if self._partial is None or (view := self._ledger.extras.archived_view()) is None:
+            return None
+        return UndoneReader(view, self._partial, agent, self._unrecorded)
+
     async def _read(self, agent: str, undone: UndoneEffects, wanted: StepRequest | None) -> None:
         async def read() -> None:
-            view = self._ledger.extras.archived_view()
-            if view is not None and self._partial is not None:
-                reader = UndoneReader(view, self._partial, agent, self._unrecorded)
+            if (reader := self.reader(agent)) is not None:
                 reader.read_ended(undone)
                 if wanted is not None:
                     reader.read_for(undone, wanted)
@@ -225,13 +229,9 @@ class TokenLookup:
         await self._ledger.ask(read)
 
     def _read_turn(self, host: AgentHost, message: bytes) -> None:
-        view = (
-            self._ledger.extras.archived_view()
-            if host.undone_effects is not None and host.undone_effects.partial
-            else None
-        )
-        if host.undone_effects is not None and view is not None and self._partial is not None:
-            UndoneReader(view, self._partial, host.id, self._unrecorded).read_turn(host.undone_effects, message)
+        undone = host.undone_effects
+        if undone is not None and undone.partial and (reader := self.reader(host.id)) is not None:
+            reader.read_turn(undone, message)
 
     async def token(self, host: AgentHost, context: Context, call: Call) -> tuple[str, str]:
         """Return a call's token, and the reason if it is unclear whether the call was made before (otherwise "")."""
@@ -329,7 +329,7 @@ class UndoneReader:
         assert view.archive is not None, "there is more to read"
         self._view = view
         self._archive = view.archive
-        self._history = history
+        self.history = history
         self._agent = agent
         self._given = given
 
@@ -353,15 +353,28 @@ class UndoneReader:
             token = next_token(token)
         if not undone.may_match(wanted):
             return
-        renames = (name for rollback in self._history.ancestry.named for pair in rollback.renames for name in pair)
-        for name in dict.fromkeys((self._agent, *renames)):
+        for name in self._names():
             with closing(self._archive.open_like(name, wanted)) as alike:
                 undone.add(
                     islice((candidate for candidate in self._ours(alike) if undone.may_give(candidate, wanted)), 1)
                 )
 
+    def open_entries(self, undone: UndoneEffects) -> Iterator[Entry]:
+        """Yield the agent's entries whose turns have not committed, roughly the oldest first."""
+        seen = set()
+        for name in self._names():
+            with closing(self._archive.open_of(name)) as archived:
+                for entry in self._ours(archived):
+                    seen.add(entry.token)
+                    yield entry
+        yield from self._ours(entry for entry in undone.unassigned() if entry.token not in seen)
+
+    def _names(self) -> Iterable[str]:
+        renames = (name for rollback in self.history.ancestry.named for pair in rollback.renames for name in pair)
+        return dict.fromkeys((self._agent, *renames))
+
     def _ours(self, archived: Iterable[Entry]) -> Iterator[Entry]:
         for row in archived:
             entry = self._view.recent.get(row.token, row)
-            if entry.loose and entry.token not in self._given and self._history.agent_of(entry) == self._agent:
+            if entry.loose and entry.token not in self._given and self.history.agent_of(entry) == self._agent:
                 yield entry

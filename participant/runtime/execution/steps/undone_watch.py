@@ -1,25 +1,39 @@
-"""Applies `participant.agents.failures.undone_first`, and reports the undone side effects that stay unreached."""
+"""Applies `participant.agents.failures.undone_first`, reports the agents that it blocks, and releases them."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
+from participant.agents.failures.side_effects import has_acted
+from participant.agents.failures.turn_order import TurnOrder
+from participant.agents.failures.undone_effects import find_effects, without_repeated_calls
 from participant.agents.failures.undone_first import WAIT_NS, SetAside, UndoneWork
-from participant.effects.entries import shown_call
+from participant.effects.entries import Kind
+from participant.effects.left_out import left_out_by
+from participant.effects.undone import UndoneEffects
 from protocol import checks
 from protocol.control.alerts import UNDONE_EFFECTS, Alert
-from protocol.limits import UNDONE_CALLS_ALERT_NS
+from protocol.limits import UNDONE_CALLS_ALERT_NS, UNDONE_LOADED_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+    from typing import Any
 
     from participant.agents.context import Context
+    from participant.agents.failures.undone_effects import UndoneEffect
     from participant.agents.hosting.host import AgentHost
+    from participant.agents.hosting.turn import Turn
     from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
-    from participant.effects.undone import UndoneEffects
+    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.ledger_client import LedgerClient
+    from participant.runtime.execution.steps.token_lookup import TokenLookup
+    from protocol.envelope import Envelope
     from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.steps")
@@ -28,6 +42,20 @@ _RECENT_NS: Final = 600_000_000_000
 """The replay of a step this young may have been interrupted by a second crash or a move."""
 _REFRESH_NS: Final = 5_000_000_000
 """Finding the alerts visits every resident agent, which is too much for each heartbeat."""
+_WRITE_BATCH: Final = 128
+
+
+class _Watched(msgspec.Struct, kw_only=True):
+    """What is known of one agent."""
+
+    work: UndoneWork
+    undone: UndoneEffects
+    reported_from: int
+    """Until then, the replay may simply not have come to the agent."""
+    alert_until: int
+    """The end of the alert for side effects that do not bind."""
+    has_more: bool = False
+    """The ledger's archive may have further side effects, which are read when these are accounted for."""
 
 
 class UndoneWatch:
@@ -36,119 +64,284 @@ class UndoneWatch:
     def __init__(
         self,
         ledger: LedgerClient,
+        tokens: TokenLookup,
         hosts: Iterable[AgentHost],
         is_here: Callable[[str], bool],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self._ledger = ledger
+        self._tokens = tokens
         self._hosts = hosts
         self._is_here = is_here
-        self._work: dict[str, UndoneWork] = {}
+        self._spawn = spawn
+        self.wake: Callable[[str], None] = lambda _: None
+        """Makes the scheduler look at an agent's mailbox again. The scheduler sets it."""
+        self._watched: dict[str, _Watched] = {}
         self._alerts: dict[str, Alert] = {}
         self._refresh_at = 0
+        self._is_checking = False
+
+    # --- loading ------------------------------------------------------------------------------------------------------
 
     def reset(self) -> None:
         """Forget everything, because another rollback begins."""
-        self._work = {}
+        self._watched = {}
         self._alerts = {}
 
     def learn(
+        self, agents: Mapping[str, UndoneEffects], entries: Sequence[Entry], history: RecoveryHistory, base: int | None
+    ) -> None:
+        """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback."""
+        by_agent: dict[str, list[Entry]] = {}
+        for entry in without_repeated_calls(entries, history.ancestry):
+            if self._counts(entry, history, base):
+                by_agent.setdefault(history.agent_of(entry), []).append(entry)
+        callees = {agent for agent, undone in by_agent.items() if any(map(_may_have_acted, undone))}
+
+        def may_have_acted(callee: str) -> bool:
+            return callee in callees or self._tokens.partial or not self._is_here(callee)
+
+        for agent, undone in agents.items():
+            self._watched.pop(agent, None)
+            if agent in by_agent:
+                watched = self._watch(undone, by_agent[agent], history, base, may_have_acted)
+                if watched.work.effects and not undone.partial:
+                    self._watched[agent] = watched
+
+    def _counts(self, entry: Entry, history: RecoveryHistory, base: int | None) -> bool:
+        """Whether an entry belongs to a turn that was undone, and that nothing has accounted for since."""
+        if history.owner_of(entry) is not None or entry.assignments[-1].is_written_off:
+            return False
+        if history.just_lost(entry) and self._ledger.input_durable is None:
+            return False  # a restart keeps the order of turns, unless the ledger is elsewhere, and ahead of the log
+        if entry.closed_after >= 0 and not history.lost(entry):
+            return False  # its turn has run again and ended
+        # The ledger also has what old rollbacks have left. What does not bind must not be awaited at each later start.
+        return bool(entry.order) or self._age(entry, history.ancestry, base) < UNDONE_CALLS_ALERT_NS
+
+    def _age(self, entry: Entry, ancestry: Ancestry, base: int | None) -> int:
+        """How long ago a rollback undid the entry's turn, at most the time of an alert. 0: its replay is to come."""
+        place = entry.assignments[-1]
+        wall_now = self._ledger.wall_ns()
+        is_newly_undone = base is not None and place.after >= base
+        if is_newly_undone or entry.claimed_at >= wall_now - _RECENT_NS:
+            return 0
+        undone_at = ancestry.undone_at(place.incarnation, place.after)
+        return UNDONE_CALLS_ALERT_NS if undone_at is None else max(0, wall_now - undone_at)
+
+    def _watch(
         self,
-        agents: Mapping[str, UndoneEffects],
-        entries: Iterable[Entry],
+        undone: UndoneEffects,
+        entries: Sequence[Entry],
         history: RecoveryHistory,
         base: int | None,
-        *,
-        has_all_steps: bool,
-    ) -> None:
-        """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback.
-
-        Without `has_all_steps`, the agents come from a host with another ledger, and may have reached the steps there.
-        """
-        by_agent: dict[str, list[Entry]] = {}
-        ages: dict[str, int] = {}
-        wall_now = self._ledger.wall_ns()
-        # A restart keeps the order of turns, unless the ledger is stored elsewhere and may be ahead of the log.
-        log_has_order = self._ledger.input_durable is None
+        may_have_acted: Callable[[str], bool],
+    ) -> _Watched:
+        ages = {entry.token: self._age(entry, history.ancestry, base) for entry in entries}
+        effects = {
+            effect.token: effect
+            for effect in find_effects(entries, may_have_acted)
+            if (effect.binds or ages[effect.token] < UNDONE_CALLS_ALERT_NS)
+        }
+        order = TurnOrder()
         for entry in entries:
-            if history.owner_of(entry) is not None or (log_has_order and history.just_lost(entry)):
-                continue
-            # The ledger also has what old rollbacks have left, which must not raise an alert at each later start.
-            age = _time_since_undone(entry, history.ancestry, base, wall_now)
-            if age is not None and age < UNDONE_CALLS_ALERT_NS:
-                agent = history.agent_of(entry)
-                by_agent.setdefault(agent, []).append(entry)
-                ages[agent] = min(age, ages.get(agent, age))
-        for agent, undone in by_agent.items():
-            if agent not in agents:
-                continue
-            work = UndoneWork(agents[agent], undone, self._ledger.now(), ages[agent])
-            if has_all_steps:
-                self._work[agent] = work
-            elif steps := work.unreached(None):
-                log.warning(
-                    "agent %s: a rollback has undone %.200s here, and this host's effect ledger cannot tell whether "
-                    "another host has booked that since. Compare the agent's state with the service",
-                    agent,
-                    _names_of(steps),
-                )
+            order.add(entry.order, with_own_turn=entry.token in effects)
+        work = undone.observer = UndoneWork(effects.values(), order, history.ancestry.last_restore)
+        for turn_id in dict.fromkeys(effect.turn_id for effect in effects.values()):
+            if undone.has_ended(turn_id):  # while the ledger was being read
+                work.turn_over(turn_id)
+        now = self._ledger.now()
+        will_not_return = any(map(left_out_by(history), (entry for entry in entries if entry.token in effects)))
+        return _Watched(
+            work=work,
+            undone=undone,
+            reported_from=now if will_not_return else now + WAIT_NS,
+            alert_until=now + UNDONE_CALLS_ALERT_NS - min(ages.values(), default=0),
+        )
+
+    def work_of(self, host: AgentHost) -> UndoneWork | None:
+        """Return an agent's undone side effects, if any are loaded. Raises `SnapshotError` if the archive fails."""
+        undone = host.undone_effects
+        watched = self._watched.get(host.id)
+        if watched is not None and watched.undone is not undone:
+            watched = None
+        if undone is not None and undone.partial and (watched is None or (watched.has_more and not watched.work.binds)):
+            watched = self._read_archive(host.id, undone)
+        return None if watched is None else watched.work
+
+    def _read_archive(self, agent: str, undone: UndoneEffects) -> _Watched | None:
+        """Read an agent's oldest side effects, after a restore that has undone too many to load them all."""
+        reader = self._tokens.reader(agent)
+        if reader is None:
+            return None
+        entries: list[Entry] = []
+        count = 0
+        for entry in reader.open_entries(undone):
+            counts = self._counts(entry, reader.history, None)
+            if counts or entry.kind is Kind.REPLAY_HISTORY:
+                entries.append(entry)
+            count += counts
+            if count >= UNDONE_LOADED_MAX:
+                break
+        current = without_repeated_calls(entries, reader.history.ancestry)
+        entries = [entry for entry in current if self._counts(entry, reader.history, None)]
+        entries.sort(key=lambda entry: entry.claimed_at)
+        watched = self._watched[agent] = self._watch(undone, entries, reader.history, None, lambda _: True)
+        watched.has_more = count >= UNDONE_LOADED_MAX and watched.work.binds
+        return watched
+
+    # --- turns --------------------------------------------------------------------------------------------------------
 
     def before_new_effect(self, context: Context) -> None:
         """Raise `SetAside` if the turn must let undone side effects go first."""
         host = context.host
-        work = self._work.get(host.id)
-        if work is None or work.undone is not host.undone_effects or host.turn is None or context.closed:
-            return
-        now = self._ledger.now()
-        if (deadline := work.deadline_for(host.turn, now)) is not None:
-            raise SetAside(host.id, deadline)
-        if overtaken := work.overtaken_by(host.turn):
-            names = ", ".join(overtaken)
-            finding = f"agent {host.id} acts on a state that lacks what it did before a rollback: {names:.200}"
-            log.warning("%s", checks.UNDONE_FIRST.describe(finding))
+        work = None if context.closed else self.work_of(host)
+        if work is not None and host.turn is not None and work.stops_new_effect(host.turn):
+            raise SetAside(host.id)
 
-    def turn_ended(self, host: AgentHost) -> None:
-        """End the wait of the turns that were set aside, if nothing is left to wait for."""
-        if (work := self._work.get(host.id)) is not None:
-            work.review(host, self._ledger.now())
+    def before_call(self, run: HandlerRun) -> None:
+        """Like `before_new_effect`, before a request is sent. A turn that repeats its calls gets a new page."""
+        context = run.context
+        if not run.history.requests:
+            self.before_new_effect(context)
+        work = None if context.closed else self.work_of(context.host)
+        if work is not None and work.calls_again(context.turn_id):
+            run.history.due = True
+
+    def before_commit(self, turn: Turn, *, handler_continues: bool) -> None:
+        """Like `before_new_effect`, before a commit."""
+        work = self.work_of(turn.context.host)
+        if work is not None and work.stops_commit(turn, handler_continues=handler_continues):
+            raise SetAside(turn.context.self_id)
+
+    def turn_closes(self, context: Context, tokens: dict[str, None]) -> None:
+        """Account for the entries that a turn is about to close. It may have replayed an error without its entry.
+
+        A cancelled turn also closes those that it has not reached. The rules of cancellations answer for them.
+        """
+        if (watched := self._watched.get(context.self_id)) is None:
+            return
+        if context.cancelled:
+            tokens.update(dict.fromkeys(watched.work.effects_of(context.turn_id)))
+        for token in tokens:
+            watched.work.accounted_for(token)
+
+    def outcome_known(self, entry: Entry) -> None:
+        """Release the agent that waits for a step, if that has turned out not to have happened."""
+        for agent, watched in self._watched.items():
+            if (effect := watched.work.effects.get(entry.token)) is None:
+                continue
+            if entry.ended and not effect.is_finished:
+                watched.work.effects[entry.token] = msgspec.structs.replace(effect, is_finished=True)
+            if effect.is_own_step and not has_acted(entry):
+                watched.work.accounted_for(entry.token)
+                self._changed(agent)
+
+    # --- operators ----------------------------------------------------------------------------------------------------
+
+    def blocked_agents(self) -> list[str]:
+        """Return the agents for which `blocking` may have a result."""
+        return [agent for agent, watched in self._watched.items() if watched.work.binds and self._is_here(agent)]
+
+    def blocking(self, agent: str, host: AgentHost | None) -> list[UndoneEffect]:
+        """Return the side effects for which an agent waits, unless its replay may still be on the way."""
+        return [effect for effect in self._missing(agent, host) if effect.binds]
+
+    def waiting_message(self, host: AgentHost) -> Envelope | None:
+        """Return the message at the head of a mailbox, if it waits for undone side effects."""
+        watched = self._watched.get(host.id)
+        return host.mailbox[0][0] if watched is not None and watched.work.blocks_next_message(host) else None
+
+    def expects_replay(self, host: AgentHost) -> bool:
+        """Whether an agent's messages wait, and may yet continue without an operator."""
+        is_waiting = self.waiting_message(host) is not None
+        return is_waiting and not self._watched[host.id].work.is_overdue(self._ledger.now())
+
+    def _missing(self, agent: str, host: AgentHost | None) -> list[UndoneEffect]:
+        watched = self._watched.get(agent)
+        if watched is None or self._ledger.now() < watched.reported_from or not self._is_here(agent):
+            return []
+        return watched.work.missing(host)
+
+    async def write_off(self, agent: str, effects: Sequence[UndoneEffect]) -> None:
+        """Let an agent continue without these side effects. A turn that reaches one still gets its result."""
+        watched = self._watched.get(agent)
+        if watched is None:
+            return
+        for start in range(0, len(effects), _WRITE_BATCH):  # concurrent writes share a sync
+            batch = effects[start : start + _WRITE_BATCH]
+            await asyncio.gather(*(self._ledger.ask(partial(self._mark, agent, watched, effect)) for effect in batch))
+        self._changed(agent)
+
+    async def _mark(self, agent: str, watched: _Watched, effect: UndoneEffect) -> None:
+        backend = self._ledger.backend
+        entry = await backend.entry(effect.token)
+        # A turn may have reached it during the read, and its position must not be overwritten.
+        if entry is not None and self._watched.get(agent) is watched and effect.token in watched.work.effects:
+            *earlier, last = entry.assignments
+            places = *earlier, msgspec.structs.replace(last, is_written_off=True)
+            await backend.place(entry.token, places, self._ledger.fence())
+        watched.work.written_off(effect)
+
+    def _changed(self, agent: str) -> None:
+        self._refresh_at = 0
+        self.wake(agent)
 
     def alerts(self) -> list[Alert]:
-        """Return an alert for each agent with unreached side effects, and log the new ones."""
+        """Return an alert for each agent with side effects that no turn is about to reach, and log the new ones."""
         now = self._ledger.now()
-        if self._work and now >= self._refresh_at:
+        if (self._watched or self._alerts) and now >= self._refresh_at:
             self._refresh_at = now + _REFRESH_NS
             self._refresh(now)
         return list(self._alerts.values())
 
     def _refresh(self, now: int) -> None:
         # An agent that has moved is watched by its new host, which alone sees it reach its steps.
-        self._work = {
-            agent: work
-            for agent, work in self._work.items()
-            if now < work.since + UNDONE_CALLS_ALERT_NS and not work.undone.empty and self._is_here(agent)
+        self._watched = {
+            agent: watched
+            for agent, watched in self._watched.items()
+            if watched.has_more or (watched.work.effects and (watched.work.binds or now < watched.alert_until))
+            if self._is_here(agent)
         }
-        hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts if host.id in self._work}
+        hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts if host.id in self._watched}
         logged = self._alerts
         self._alerts = {}
-        for agent, work in self._work.items():
-            if now < work.loaded_at + WAIT_NS or not (steps := work.unreached(hosts.get(agent))):
+        unfinished = []
+        for agent, watched in self._watched.items():
+            if watched.work.review(hosts.get(agent), now):
+                self.wake(agent)
+            missing = self._missing(agent, hosts.get(agent))
+            effects = [effect for effect in missing if effect.binds]
+            effects = effects or [effect for effect in missing if not effect.is_call]
+            if not effects:
                 continue
-            more = f", and {len(steps) - 1} more" if len(steps) > 1 else ""
-            doubt = "" if steps[0].ended else " (outcome unknown)"
-            detail = f"step {steps[0].token}{doubt}: {shown_call(steps[0].name, steps[0].shown):.200}{more}"
-            self._alerts[agent] = Alert(kind=UNDONE_EFFECTS, agent=agent, count=len(steps), detail=detail)
+            unfinished += [effect.token for effect in effects if not effect.is_finished]
+            alert = self._alerts[agent] = _alert(agent, effects)
             if agent not in logged:
-                log.warning("agent %s: its state lacks what it did before a rollback: %.200s", agent, _names_of(steps))
+                finding = f"agent {agent}: its state lacks what it did before a rollback: {alert.detail}"
+                log.warning("%s", checks.UNDONE_FIRST.describe(finding) if effects[0].binds else finding)
+        if unfinished and not self._is_checking:
+            self._is_checking = True
+            self._spawn(self._check_outcomes(unfinished))
+
+    async def _check_outcomes(self, tokens: Iterable[str]) -> None:
+        """A step may have outlived its turn, and a decision about it may be made at any participant."""
+        try:
+            for token in tokens:
+                if (entry := await self._ledger.ask(partial(self._ledger.backend.entry, token))) is not None:
+                    self.outcome_known(entry)
+        finally:
+            self._is_checking = False
 
 
-def _time_since_undone(entry: Entry, ancestry: Ancestry, base: int | None, wall_now: int) -> int | None:
-    """How long ago a rollback undid the entry's turn: 0 if its replay is still to come, None if that is not known."""
-    place = entry.assignments[-1]
-    is_newly_undone = base is not None and place.after >= base
-    if is_newly_undone or entry.claimed_at >= wall_now - _RECENT_NS:
-        return 0
-    undone_at = ancestry.undone_at(place.incarnation, place.after)
-    return None if undone_at is None else max(0, wall_now - undone_at)
+def _may_have_acted(entry: Entry) -> bool:
+    return has_acted(entry) or entry.kind is Kind.REPLAY_HISTORY
 
 
-def _names_of(steps: Iterable[Entry]) -> str:
-    return ", ".join(dict.fromkeys(step.name for step in steps))
+def _alert(agent: str, effects: Sequence[UndoneEffect]) -> Alert:
+    first = effects[0]
+    step = "" if first.is_call else f"step {first.token}{'' if first.is_finished else ' (outcome unknown)'}: "
+    more = f", and {len(effects) - 1} more" if len(effects) > 1 else ""
+    block = f". The agent is blocked until it is replayed, or until `cleancut turns accept {agent}`"
+    detail = f"{step}{first.shown}{more}{block if first.binds else ''}"
+    return Alert(kind=UNDONE_EFFECTS, agent=agent, count=len(effects), detail=detail)

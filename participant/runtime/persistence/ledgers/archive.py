@@ -143,6 +143,10 @@ class Archive:
         """Entries without a key for the same call, whose turns have not committed. The newest comes first."""
         return self._select(self._lookups, "call = ? AND closed_after < 0 ORDER BY rowid DESC", _call(agent, wanted))
 
+    def open_of(self, agent: str) -> Generator[Entry]:
+        """An agent's entries whose turns have not committed, in the order in which they were archived."""
+        return self._select(self._lookups, f"agent = ? AND {_UNSPENT} AND closed_after < 0 ORDER BY rowid", agent)
+
     # --- searches -----------------------------------------------------------------------------------------------------
 
     def all(self) -> Iterator[Entry]:

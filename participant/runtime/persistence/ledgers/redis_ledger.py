@@ -201,7 +201,7 @@ _INTEGERS: Final = frozenset(
     {"ordinal", "incarnation", "session", "claimed_at", "ended_at", "closed_after", "closed_in", "after"}
 )
 _BYTES: Final = frozenset(
-    {"message_id", "intent", "payload", "claim_id", "result", "accepted", "key", "arguments", "traits"}
+    {"message_id", "intent", "payload", "claim_id", "result", "accepted", "key", "arguments", "traits", "order"}
 )
 
 _decode_places: Final = msgspec.msgpack.Decoder(tuple[Place, ...]).decode

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from cleancut import Agent, Context, DeadLetter, Retry, WorkflowContext, handler, value, workflow
+from cleancut.adapters import Conversation
 from cleancut.testing import Cluster
 from tests.support.accounts import alerts_of
 
@@ -172,6 +173,41 @@ async def test_a_call_is_withdrawn_from_a_workflow():
         await cluster.send("account/0", Bill("club/1"))
         await cluster.advance(60)
         assert list(cluster["account/0"].handled) == ["credit", "bill"]
+
+
+class Advisor(Conversation, kind="advisor"):
+    """A chat that takes a fee from the account."""
+
+    fees = value(int, default=0)
+
+    @handler
+    async def on_bill(self, ctx: Context, bill: Bill) -> None:
+        await ctx.step(pay, self.name, bill.cents, idempotent=True)
+        self.fees -= bill.cents
+        await ctx.sleep(2)
+        await ctx.call(bill.partner, Credit(0))
+
+    @handler
+    def on_credit(self, ctx: Context, credit: Credit) -> None:
+        self.fees += credit.cents
+
+
+async def test_a_call_is_withdrawn_from_a_chat():
+    async with Cluster(hosts=[Account, Advisor]) as cluster:
+        await cluster.send("advisor/0", Bill("account/0", 5))
+        await cluster.send("account/0", Bill("advisor/0"))
+        await cluster.advance(60)
+        assert list(cluster["account/0"].handled) == ["credit", "bill"]
+        assert cluster["advisor/0"].fees == 5
+
+
+async def test_no_call_passes_a_chat_that_has_acted():
+    async with Cluster(hosts=[Account, Advisor]) as cluster:
+        await cluster.send("advisor/0", Bill("account/0", 5))
+        await cluster.send("account/0", Bill("advisor/0", 50))
+        await cluster.advance("10m")
+        assert not cluster["account/0"].handled
+        assert [turn.cause for turn in await cluster.client.blocked_turns()] == ["deadlocked"]
 
 
 async def test_a_request_that_has_paid_is_not_withdrawn():

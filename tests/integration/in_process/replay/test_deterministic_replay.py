@@ -1236,8 +1236,11 @@ async def test_a_turn_continues_after_cancelling_its_steps_during_a_ledger_read(
         await asyncio.sleep(0.01)
         return "on"
 
+    class Unordered(Clerk, kind="clerk"):
+        failure = Retry(overtake=True)  # other agents begin no turn before the ledger is read
+
     World.body = body
-    async with Cluster(Clerk("main"), local=str(tmp_path)) as cluster:
+    async with Cluster(Unordered("main"), local=str(tmp_path)) as cluster:
         before = await cluster.epoch()
         await cluster.send("clerk/main", Go())
         await until(lambda: cluster["clerk/main"].results)

@@ -9,6 +9,7 @@ import pytest
 
 from participant import Agent, Context, DidNotHappen, Retry, handler, keyed, value
 from participant.agents.failures.policies import Backoff
+from participant.agents.failures.turn_order import TurnOrder
 from participant.testing import Cluster
 
 if TYPE_CHECKING:
@@ -110,7 +111,9 @@ class Equal(Join, kind="join"):
 
 
 @pytest.fixture(autouse=True)
-def nothing_done() -> None:
+def nothing_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also hides the recorded order of turns, as when it is too long. The parts then run as they arrive."""
+    monkeypatch.setattr(TurnOrder, "add", lambda *_, **__: None)
     World.done = []
     World.tokens = {}
     Sender.order = "abc"

@@ -1278,6 +1278,8 @@ async def test_a_keyed_step_runs_once_across_turns(asks: bool):
             found.append(dict(join.receipts))
             await cluster.crash("p1")
             await cluster.restore(epoch)
+            await cluster.advance("15s")  # this cluster keeps no input, so nothing is replayed
+            await cluster.client.accept_code(await cluster.client.blocked_turns())
         assert sorted(found[0]) == ["o1", "o2"]
         assert found[1:] == found[:1] * 2
         assert Bank.charges == ([] if asks else ["o1", "o2"])

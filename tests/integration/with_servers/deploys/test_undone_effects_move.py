@@ -1,4 +1,4 @@
-"""The alert `undone-effects` comes only from a host that can know whether the side effect was reached again."""
+"""An agent that waits for undone side effects stays blocked when it moves."""
 
 import pytest
 
@@ -42,6 +42,11 @@ async def test_with_a_shared_ledger_the_alert_moves_with_its_agent(site, redis, 
     await site.command("participants drain old")
     await until(lambda: alerted_agents(new) == [ANN], "the new host reports it")
     assert alerted_agents(old) == []
+    await new.ingest(ANN, Withdraw("second"), token="second")
+    await until(lambda: new._running().steps.undone.waiting_message(new._running().roster.get(ANN)), "it waits")
+    assert WORLD.paid == 100
+    await site.command(f"turns accept {ANN} --yes")
+    await until(lambda: WORLD.paid == 200, "it continues")
 
 
 @pytest.mark.parametrize("site", ["raft"], indirect=True)
@@ -62,7 +67,7 @@ async def test_with_own_ledgers_the_agent_and_its_alert_stay_at_their_host_throu
 
 
 @pytest.mark.parametrize("site", ["raft"], indirect=True)
-async def test_a_host_with_its_own_ledger_does_not_report_what_was_repeated_in_its_absence(site, caplog):
+async def test_a_host_with_its_own_ledger_cannot_tell_what_was_repeated_in_its_absence(site):
     """The first host pays, and is replaced. Its ledger never learns that the second host has booked that payment."""
     old = await site.start("old", hosts=[Account])
     await pay_after_an_epoch(site, old)
@@ -74,7 +79,7 @@ async def test_a_host_with_its_own_ledger_does_not_report_what_was_repeated_in_i
     returned = await site.start("old", hosts=[Account], allow_lost_input=True)
     await site.command("participants drain new")
     assert await returned.call(ANN, Balance()) == 0
-    await returned._running().steps.agents_with_undone()  # waits until the ledger has been read
-    assert alerted_agents(returned) == []
-    assert "cannot tell whether another host has booked that" in caplog.text
+    await until(lambda: alerted_agents(returned) == [ANN], "it asks for a decision")
+    await site.command(f"turns accept {ANN} --yes")
+    await returned.call(ANN, Withdraw("fee", 0))
     assert WORLD.paid == 100

@@ -1,0 +1,578 @@
+"""After a rollback, no turn passes a side effect that it has undone, and a replay that repeats it needs no operator."""
+
+from dataclasses import dataclass, replace
+
+import pytest
+
+from cleancut import Agent, Context, DidNotHappen, Refused, Rejected, Retry, handler, value
+from cleancut.testing import Cluster
+from participant.runtime.execution.steps import ledger_client, undone_watch
+from participant.runtime.persistence.ledgers import view
+from tests.support.accounts import (
+    WORLD,
+    Account,
+    Balance,
+    CallingAccount,
+    CancelTimer,
+    Gateway,
+    Later,
+    NestingAccount,
+    PlainAccount,
+    Shop,
+    Withdraw,
+    alerts_of,
+    mail,
+    pay,
+)
+from tests.support.waiting import until
+
+ANN = "account/ann"
+delays: dict[str, float | None] = {}
+"""How long each courier takes. None: it loses its message. A rollback does not take a change of this back."""
+
+
+@dataclass
+class Deposit:
+    cents: int
+
+
+@dataclass
+class Gift:
+    """Gives money away without a step or a call."""
+
+    cents: int = 100
+    commits_first: bool = False
+
+
+@dataclass
+class Ping:
+    pass
+
+
+@dataclass
+class Parcel:
+    """One message for Ann."""
+
+    withdrawal: Withdraw | None = None
+    deposit: Deposit | None = None
+    gift: Gift | None = None
+    is_due: bool = False
+
+
+class Wallet(Account, kind="account"):
+    @handler
+    def on_deposit(self, ctx: Context, deposit: Deposit) -> None:
+        self.balance += deposit.cents
+
+    @handler
+    async def on_gift(self, ctx: Context, gift: Gift) -> None:
+        if gift.cents > self.balance:
+            raise Rejected("not enough money")
+        self.balance -= gift.cents
+        ctx.send("account/bob", Deposit(gift.cents))
+        if gift.commits_first:
+            await ctx.commit()
+
+    @handler
+    async def on_ping(self, ctx: Context, _: Ping) -> str:
+        await ctx.step(mail, "ping", repeatable=True)
+        return "pong"
+
+
+class Courier(Agent, kind="courier"):
+    """Forwards a message to Ann, so that it has a sender and a delay of its own."""
+
+    @handler
+    def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
+        if parcel.is_due:
+            ctx.send(ANN, parcel.withdrawal or parcel.deposit or parcel.gift)
+        elif (delay := delays[self.name]) is not None:
+            ctx.after(delay, replace(parcel, is_due=True))
+
+
+@pytest.fixture
+def cluster_of(tmp_path):
+    WORLD.reset()
+    delays.clear()
+
+    def make(*hosts, durability="epoch", idle_after=None):
+        hosts = [*hosts, Shop, Gateway, Courier]
+        return Cluster(hosts=hosts, local=tmp_path, durability=durability, idle_after=idle_after)
+
+    return make
+
+
+async def dispatch(cluster, **messages):
+    """Have the messages reach Ann a second apart, each through the courier of its name."""
+    for number, (courier, message) in enumerate(messages.items()):
+        delays[courier] = 1 + number
+        field = {Withdraw: "withdrawal", Deposit: "deposit", Gift: "gift"}[type(message)]
+        await cluster.send(f"courier/{courier}", Parcel(**{field: message}))
+    await cluster.advance(len(messages) + 1)
+
+
+async def roll_back(cluster, epoch):
+    await cluster.crash("p1")
+    await cluster.restore(epoch)
+
+
+async def lose_a_payment(cluster, cents=70):
+    """Undo a payment whose message does not come again."""
+    epoch = await cluster.epoch()
+    await dispatch(cluster, first=Withdraw("first", cents))
+    delays["first"] = None
+    await roll_back(cluster, epoch)
+
+
+async def assert_nothing_is_blocked(cluster):
+    await cluster.advance("20s")
+    assert not await cluster.client.blocked_turns()
+    assert not alerts_of(cluster, "undone-effects")
+    assert not cluster.dead_letters
+
+
+# --- replays that need no operator ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", [Account, NestingAccount, CallingAccount])
+@pytest.mark.parametrize("delay", [3, 3600])
+async def test_an_undone_payment_goes_before_a_withdrawal_that_it_had_refused(cluster_of, kind, delay):
+    async with cluster_of(kind) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"), second=Withdraw("second"))
+        delays["first"] = delay
+        await roll_back(cluster, epoch)
+        await cluster.advance(delay + 1)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+class Announcing(Wallet, kind="account"):
+    @handler
+    async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+        await ctx.step(mail, f"request of {order.payee}")
+        if order.cents <= self.balance:
+            self.balance -= order.cents
+            await self.pay(ctx, order)
+
+
+async def test_a_turn_does_not_get_past_by_acting_before_it_reads_the_state(cluster_of):
+    async with cluster_of(Announcing) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"))
+        delays["first"] = 60
+        await roll_back(cluster, epoch)
+        await cluster.send(ANN, Withdraw("second"))
+        await cluster.advance(61)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+
+
+async def test_a_replayed_turn_has_no_new_side_effect_ahead_of_an_earlier_one(cluster_of):
+    """The second withdrawal was refused by mail, so it has an undone side effect of its own."""
+    async with cluster_of(Announcing) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"), second=Withdraw("second"))
+        delays["first"] = 60
+        await roll_back(cluster, epoch)
+        await cluster.advance(61)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+
+
+@pytest.mark.parametrize("commits_first", [False, True])
+async def test_a_turn_without_a_step_does_not_spend_the_money_of_an_undone_payment(cluster_of, commits_first):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"), gift=Gift(commits_first=commits_first))
+        delays["first"] = 60
+        await roll_back(cluster, epoch)
+        await cluster.advance(61)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        assert await cluster.call("account/bob", Balance()) == 100
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_an_undone_payment_waits_for_the_deposits_that_have_covered_it(cluster_of):
+    """In the order of arrival, the withdrawal would be rejected, and the gift would get the first deposit."""
+    async with cluster_of(Wallet) as cluster:
+        await cluster.send(ANN, Deposit(0))
+        epoch = await cluster.epoch()
+        await dispatch(cluster, a=Deposit(50), b=Deposit(50), first=Withdraw("first", 200), gift=Gift(150))
+        delays.update(first=1, a=2, gift=3, b=4)
+        await roll_back(cluster, epoch)
+        await cluster.advance(5)
+        assert (WORLD.paid, cluster[ANN].balance) == (200, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_lost_deposit_delays_the_replay_only_briefly(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, lost=Deposit(5), kept=Deposit(10), first=Withdraw("first"))
+        delays["lost"] = None
+        await roll_back(cluster, epoch)
+        await cluster.advance(13)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 10)
+        await assert_nothing_is_blocked(cluster)
+
+
+@pytest.mark.parametrize(("paying", "refused"), [("p1", "p2"), ("p2", "p1")])
+async def test_an_undone_payment_goes_before_input_that_another_participant_replays_sooner(tmp_path, paying, refused):
+    """Both withdrawals have the same sender, since both are input."""
+    WORLD.reset()
+    async with Cluster([Account("ann")], [Shop("idle")], local=tmp_path, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.participants[paying].ingest(ANN, Withdraw("first"))
+        await cluster.idle()
+        await cluster.participants[refused].ingest(ANN, Withdraw("second"))
+        await cluster.idle()
+        await roll_back(cluster, epoch)
+        await cluster.advance(5)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_the_input_of_two_participants_is_replayed_in_its_original_order(tmp_path):
+    WORLD.reset()
+    async with Cluster([Wallet("ann")], [Shop("idle")], local=tmp_path, durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        for _ in range(5):
+            for name, message in (("p1", Withdraw("first")), ("p2", Gift()), ("p2", Deposit(100))):
+                await cluster.participants[name].ingest(ANN, message)
+                await cluster.idle()
+        await roll_back(cluster, epoch)
+        await cluster.advance(1)
+        assert (WORLD.paid, cluster[ANN].balance) == (500, 100)
+        assert cluster.statistics()["turns_failed"] == 0
+        await assert_nothing_is_blocked(cluster)
+
+
+@pytest.mark.parametrize("message", [Withdraw("second"), CancelTimer()], ids=["withdrawal", "cancellation"])
+async def test_an_undone_timer_goes_first_however_much_time_it_has_again(cluster_of, message):
+    async with cluster_of(Account) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send(ANN, Later(Withdraw("first"), 300))
+        await cluster.advance("301s")
+        await roll_back(cluster, epoch)
+        await cluster.advance("2m")
+        await cluster.send(ANN, message)
+        await cluster.idle()
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+@pytest.mark.parametrize("elapsed", [0, 3600])
+async def test_a_schedule_that_pays_continues_after_a_rollback(cluster_of, elapsed):
+    class Subscription(Account, kind="account"):
+        async def on_start(self, ctx: Context) -> None:
+            ctx.every("1m", Withdraw("rent", 1), key="rent")
+
+    async with cluster_of(Subscription) as cluster:
+        await cluster.send(ANN, CancelTimer())
+        await cluster.idle()
+        epoch = await cluster.epoch()
+        await cluster.advance("3m10s")
+        await cluster.crash("p1")
+        await cluster.restore(epoch, elapsed=elapsed)
+        await cluster.advance("5m")
+        assert WORLD.paid > 3
+        assert cluster[ANN].balance == 100 - WORLD.paid
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_the_steps_of_on_restored_block_nothing(cluster_of):
+    class Session(Account, kind="account"):
+        async def on_restored(self, ctx: Context, restoration) -> None:
+            await ctx.step(mail, f"login with {self.balance}")
+
+    async with cluster_of(Session) as cluster:
+        await cluster.send(ANN, CancelTimer())
+        await cluster.idle()
+        epoch = await cluster.epoch()
+        for _ in range(2):
+            await roll_back(cluster, epoch)
+            await cluster.idle()
+        await cluster.call(ANN, Withdraw("first"))
+        assert not await cluster.client.blocked_turns()
+
+
+async def test_a_lost_call_that_has_led_to_no_step_blocks_nothing(cluster_of):
+    class Transferring(Wallet, kind="account"):
+        async def pay(self, ctx: Context, order: Withdraw) -> None:
+            await ctx.call("account/bob", Deposit(order.cents))
+
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            self.balance -= order.cents
+            await self.pay(ctx, order)
+
+    async with cluster_of(Transferring) as cluster:
+        await lose_a_payment(cluster)
+        await cluster.call(ANN, Withdraw("second", 30))
+        assert (cluster[ANN].balance, cluster["account/bob"].balance) == (70, 130)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_an_agent_that_may_be_overtaken_is_only_reported(cluster_of):
+    class Unordered(Account, kind="account"):
+        failure = Retry(overtake=True)
+
+    async with cluster_of(Unordered) as cluster:
+        await lose_a_payment(cluster)
+        await cluster.send(ANN, Withdraw("second", 30))
+        await cluster.idle()
+        assert cluster[ANN].balance == 70
+        await cluster.advance("20s")
+        assert alerts_of(cluster, "undone-effects")
+        assert not await cluster.client.blocked_turns()
+
+
+async def test_a_payment_of_an_earlier_release_delays_briefly_and_is_reported_for_an_hour(cluster_of, monkeypatch):
+    async with cluster_of(Account) as cluster:
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr(ledger_client.turn_order, "record", lambda context: b"")
+            await lose_a_payment(cluster)
+        await cluster.send(ANN, Withdraw("second", 30))
+        await cluster.advance("5s")
+        assert cluster[ANN].balance == 100
+        await cluster.advance("15s")
+        assert cluster[ANN].balance == 70
+        (detail,) = alerts_of(cluster, "undone-effects")
+        assert "pay('first', 70)" in detail
+        await cluster.advance("1h")
+        assert not alerts_of(cluster, "undone-effects")
+
+
+# --- replays that lack a side effect ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("kind", "effect"),
+    [(Account, "pay('first', 70)"), (NestingAccount, "check_out('first', 70)"), (CallingAccount, "a call of gateway")],
+)
+async def test_a_payment_that_never_returns_blocks_its_agent_until_it_is_accepted(cluster_of, kind, effect):
+    async with cluster_of(kind) as cluster:
+        await lose_a_payment(cluster)
+        await cluster.send(ANN, Withdraw("second", 30), token="second")
+        await cluster.advance("3h")
+        assert (WORLD.paid, cluster[ANN].balance) == (70, 100)
+        (turn,) = await cluster.client.blocked_turns(cause="undone")
+        assert (turn.agent, turn.task) == (ANN, "second")
+        assert any(effect in listed.name for listed in turn.effects)
+        assert any(f"cleancut turns accept {ANN}" in detail for detail in alerts_of(cluster, "undone-effects"))
+
+        assert (await cluster.client.accept_code(turn)).durable
+        await cluster.advance("15s")
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 70)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_blocked_agent_still_answers_what_needs_no_state_and_no_side_effect(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        await lose_a_payment(cluster)
+        assert await cluster.call(ANN, Ping()) == "pong"
+        await cluster.send(ANN, Gift())
+        await cluster.call("account/bob", Withdraw("bob", 1))
+        await cluster.advance("1h")
+        assert await cluster.call(ANN, Balance()) == 100
+        assert cluster["account/bob"].balance == 99
+
+
+async def test_messages_that_have_waited_keep_their_order(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        await lose_a_payment(cluster)
+        for shop, cents in (("c", 60), ("a", 50), ("b", 40), ("c", 1)):
+            await cluster.send(f"shop/{shop}", Withdraw(shop, cents))
+            await cluster.advance("8s")
+        await cluster.client.accept_code(await cluster.client.blocked_turns())
+        await cluster.idle()
+        assert list(WORLD.payments.values()) == [70, 60, 40]
+
+
+async def test_an_operator_can_end_the_waiting_message_instead(cluster_of):
+    async with cluster_of(Account) as cluster:
+        await lose_a_payment(cluster)
+        await cluster.send(ANN, Withdraw("second", 30))
+        await cluster.advance("15s")
+        await cluster.client.end_turns(await cluster.client.blocked_turns())
+        (turn,) = await cluster.client.blocked_turns()
+        assert turn.type == ""
+        with pytest.raises(Refused, match="no message waits yet"):
+            await cluster.client.end_turns(turn)
+        await cluster.client.accept_code(turn)
+        await assert_nothing_is_blocked(cluster)
+        assert WORLD.paid == 70
+
+
+async def restart(cluster):
+    await cluster.epoch()
+    await cluster.crash("p1")
+    await cluster.resume()
+
+
+async def roll_back_to_a_new_epoch(cluster):
+    await roll_back(cluster, await cluster.epoch())
+
+
+@pytest.mark.parametrize("interrupt", [restart, roll_back_to_a_new_epoch])
+async def test_a_block_and_its_end_outlast_a_crash(cluster_of, monkeypatch, interrupt):
+    """The payment and its rollback count as old, and the agent sleeps."""
+    monkeypatch.setattr(undone_watch.UndoneWatch, "_age", lambda *_: undone_watch.UNDONE_CALLS_ALERT_NS)
+    async with cluster_of(Account, durability="turn", idle_after=1) as cluster:
+        await cluster.send(ANN, CancelTimer())
+        await cluster.idle()
+        await lose_a_payment(cluster)
+        await cluster.advance("15s")
+        await interrupt(cluster)
+        await cluster.advance("15s")
+        assert [turn.agent for turn in await cluster.client.blocked_turns()] == [ANN]
+        await cluster.send(ANN, Withdraw("second", 30))
+        await interrupt(cluster)
+        await cluster.advance("15s")
+        assert WORLD.paid == 70
+
+        await cluster.client.accept_code(await cluster.client.blocked_turns())
+        await interrupt(cluster)
+        await cluster.call(ANN, Withdraw("third", 1))
+        assert WORLD.paid == 101
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_payment_that_returns_after_its_write_off_is_not_made_again(cluster_of):
+    async with cluster_of(PlainAccount) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first", 70))
+        delays["first"] = 3600
+        await roll_back(cluster, epoch)
+        await cluster.advance("15s")
+        await cluster.client.accept_code(await cluster.client.blocked_turns())
+        await cluster.advance("1h")
+        assert (list(WORLD.payments.values()), cluster[ANN].balance) == ([70], 30)
+
+
+async def test_a_payment_in_doubt_blocks_until_it_is_known_not_to_have_happened(cluster_of):
+    WORLD.errors["connect"] = TimeoutError()
+    async with cluster_of(PlainAccount) as cluster:
+        await lose_a_payment(cluster)
+        await cluster.send(ANN, Withdraw("second"))
+        await cluster.advance("15s")
+        (turn,) = await cluster.client.blocked_turns()
+        assert [effect.finished for effect in turn.effects] == [False]
+        (detail,) = alerts_of(cluster, "undone-effects")
+        await cluster.settle(detail.split()[1], DidNotHappen())
+        await until(lambda: WORLD.paid == 100, "the second withdrawal is paid")
+
+
+async def test_a_payment_whose_turn_now_ends_without_it_blocks_its_agent(cluster_of):
+    async with cluster_of(Announcing) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, lost=Deposit(100), first=Withdraw("first", 200))
+        delays["lost"] = None
+        await roll_back(cluster, epoch)
+        await cluster.advance("30s")
+        await cluster.send(ANN, Gift())
+        await cluster.advance("1h")
+        assert cluster[ANN].balance == 100
+        assert [turn.cause for turn in await cluster.client.blocked_turns()] == ["undone"]
+
+
+async def test_input_that_new_code_accepts_neither_passes_a_later_payment_nor_falls_behind_it(cluster_of):
+    WORLD.errors["start"] = Rejected("a bug")
+    async with cluster_of(Account) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send(ANN, Withdraw("first"), token="first")
+        await cluster.send(ANN, Withdraw("second"))
+        await cluster.idle()
+        WORLD.errors.clear()
+        await roll_back(cluster, epoch)
+        await cluster.advance("1h")
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 100)
+        (turn,) = await cluster.client.blocked_turns()
+        assert (turn.task, turn.effects[0].name) == ("first", "pay('second', 100)")
+        await cluster.client.end_turns(turn)
+        await assert_nothing_is_blocked(cluster)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+
+
+async def test_side_effects_block_although_there_are_too_many_to_load(cluster_of, monkeypatch):
+    """They are read from the archive two at a time, and the last one does not return."""
+    monkeypatch.setattr(view, "UNDONE_LOADED_MAX", 2)
+    monkeypatch.setattr(undone_watch, "UNDONE_LOADED_MAX", 2)
+    cluster = cluster_of(Account)
+    cluster.effects = ""
+    async with cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, a=Withdraw("a", 10), b=Withdraw("b", 20), first=Withdraw("first", 70))
+        await cluster.participants["p1"]._effect_ledger().backend._archiver._archive_finished()
+        delays["first"] = None
+        await roll_back(cluster, epoch)
+        await cluster.send(ANN, Withdraw("second", 30))
+        await cluster.advance("1m")
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 70)
+        (turn,) = await cluster.client.blocked_turns()
+        assert turn.effects[0].name == "pay('first', 70)"
+        await cluster.client.accept_code(turn)
+        await cluster.idle()
+        assert WORLD.paid == 130
+
+
+# --- results that go to another turn ----------------------------------------------------------------------------------
+
+
+async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):
+    class Join(Agent, kind="account"):
+        halves = value(int, default=0)
+
+        @handler
+        async def on_withdraw(self, ctx: Context, _: Withdraw) -> None:
+            self.halves += 1
+            if self.halves == 2:
+                await ctx.step(pay, "both", 100)
+                await ctx.step(mail, "first", idempotent=True)
+
+    async with cluster_of(Join) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("shop/first", Later(Withdraw("first"), 1))
+        await cluster.advance("2s")
+        await cluster.send("shop/second", Withdraw("second"))
+        await cluster.idle()
+        await roll_back(cluster, epoch)
+        await cluster.advance("1.1s")
+        assert cluster[ANN].halves == 2
+    assert WORLD.paid == 100
+
+
+async def test_a_payment_that_returns_to_its_first_turn_is_not_made_again(cluster_of):
+    """The second message pays the bonus. Two rollbacks change which one that is, while another payment is undone."""
+    order_of_arrival = ["x", "y", "own"]
+
+    class Sender(Agent, kind="sender"):
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            ctx.after(1 + order_of_arrival.index(order.payee), Later(order))
+
+        @handler
+        def on_later(self, ctx: Context, later: Later) -> None:
+            ctx.send(ANN, later.order)
+
+    class Counter(Agent, kind="account"):
+        seen = value(int, default=0)
+
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            self.seen += 1
+            if order.payee == "own":
+                await ctx.step(pay, "own", 1, name="own")
+            if self.seen == 2:
+                await ctx.step(pay, "bonus", 100)
+
+    async with cluster_of(Counter, Sender) as cluster:
+        epoch = await cluster.epoch()
+        for payee in order_of_arrival:
+            await cluster.send(f"sender/{payee}", Withdraw(payee))
+        for _ in range(2):
+            await cluster.advance("4s")
+            order_of_arrival[:2] = order_of_arrival[1::-1]
+            await roll_back(cluster, epoch)
+        await cluster.advance("20s")
+        assert cluster[ANN].seen == 3
+    assert WORLD.paid == 101
