@@ -89,13 +89,17 @@ class Chat(Agent, kind="chat"):
         self.ends[work.name] = DONE
         try:
             await workload.book_and_wait(ctx, work, run)
+            oracle.comes_to_last_step(run)
             await ctx.step(workload.tool, "send", work.name, idempotent=True)
         except asyncio.CancelledError:
             if ctx.cancelled:
                 oracle.cancelled(run)
                 oracle.check_knowledge(run)
                 self.process.cluster.probes.hit(f"cancel.in_{work.waits}")
-            if not (ctx.cancelled and work.tidies):
+            if not ctx.cancelled:
+                raise
+            if not work.tidies:
+                ctx.write_off()
                 raise
             await workload.clean_up(ctx, work.name)
             self.ends[work.name] = CLEANED_UP

@@ -69,6 +69,7 @@ class Supplier(Agent, kind="supplier"):
         finally:
             if ctx.cancelled:
                 await self._workload.clean_up(ctx, goods)
+                ctx.write_off()
 
 
 class Cleanups(Cancels):

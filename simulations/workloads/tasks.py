@@ -17,6 +17,7 @@ from participant import Agent, Context, handler
 from protocol.errors import Refused, SnapshotError
 from simulations.oracles.delivery.tasks import TaskOracle
 from simulations.workloads.customers import Customers
+from simulations.workloads.given_up_jobs import written_off_if_cancelled
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.violations import LivenessViolation
 
@@ -51,6 +52,10 @@ class Relay(Agent, kind="relay"):
 
     @handler
     async def on_hop(self, ctx: Context, hop: Hop) -> None:
+        with written_off_if_cancelled(ctx):
+            await self._hop(ctx, hop)
+
+    async def _hop(self, ctx: Context, hop: Hop) -> None:
         oracle = self._oracle
         oracle.turn_started(hop.task, self.process.truth.incarnation)
         way = hop.ways[0]

@@ -56,6 +56,7 @@ class Cashier(Agent, kind="cashier"):
         ctx.host.turn.unclassified_error = LookupError(purchase.item)
         if purchase.commits:
             await ctx.commit()
+        ctx.write_off()
         raise Rejected("out of stock")
 
 

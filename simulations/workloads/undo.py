@@ -17,6 +17,7 @@ from protocol.errors import SnapshotError
 from protocol.undo.orders import Copy, Redo, Undo
 from simulations.oracles.recovery.undo import ALARM, PASSED, RANG, UndoOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
+from simulations.workloads.given_up_jobs import written_off_if_cancelled
 from simulations.workloads.undo_payments import Bill, Payer, Payments
 from simulations.world.event_queue import SECOND
 from simulations.world.prng import log_uniform, stream
@@ -76,7 +77,8 @@ class Desk(Agent, kind="desk", undo=4):
                 await ctx.commit()
         following = Job(job.name + PASSED, job.route[1:], job.calls, job.commits)
         if job.route and job.calls:
-            with suppress(CallFailed):  # in a call cycle, the request is handled later
+            # In a call cycle, the request is handled later.
+            with suppress(CallFailed), written_off_if_cancelled(ctx):
                 await ctx.call(job.route[0], following, timeout=None)
         elif job.route:
             ctx.send(job.route[0], following)

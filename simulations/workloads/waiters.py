@@ -33,6 +33,7 @@ from participant.agents.steps.rules import WithSteps
 from protocol.errors import SnapshotError
 from simulations.oracles.recovery.waiting import WaitingOracle
 from simulations.workloads.customers import Customers
+from simulations.workloads.given_up_jobs import written_off_if_cancelled
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform
 
@@ -85,6 +86,10 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
 
     @handler
     async def on_job(self, ctx: Context, job: Job) -> str:
+        with written_off_if_cancelled(ctx):
+            return await self._do(ctx, job)
+
+    async def _do(self, ctx: Context, job: Job) -> str:
         """Pay, wait and pay again. Uncommitted writes from before the wait must be reverted if the agent sleeps."""
         if job.way == "nothing":
             return ""

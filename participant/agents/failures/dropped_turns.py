@@ -71,10 +71,9 @@ def refuse_drop(turn: Turn, ending: BaseException | None) -> bool:
     rejected = rejection_in(ending)
     how = "is cancelled" if rejected is None else f"ends with {type(rejected).__name__}"
     mistake = (
-        f"{turn.handler_name} has {describe_effects(effects)}, and {how}, which would drop its changes and messages. "
-        "Declare that ending: undo the side effects with ctx.saga(), keep the changes with ctx.commit(), or leave the "
-        f"side effects standing with ctx.write_off(). {_advice(effects)}Or settle it by hand, and run "
-        f"`cleancut turns end {context.self_id}`"
+        f"{turn.handler_name} has {describe_effects(effects)}, and {how}. Dropping the turn would not undo that. "
+        "Use ctx.saga() to undo it, ctx.commit() to keep the turn's changes, or ctx.write_off() to drop them anyway. "
+        f"{_advice(effects)}To drop only this turn: `cleancut turns end {context.self_id}`"
     )
     if context.waives(checks.STANDING_SIDE_EFFECT, mistake):
         return False

@@ -3,7 +3,8 @@
 Each job is one input whose handler books something, and may refund it as cleanup when cancelled. The evidence is what
 users, handlers and tools observed.
 
-* A job whose cancellation was acknowledged never completes. Later runs of it call tools only to clean up.
+* A job whose cancellation was acknowledged completes only with side effects that it had begun. Later runs of it call
+  tools only to clean up, and so does a run that comes to its last step afterwards.
 * A job that no request can have targeted is never cancelled, and eventually completes.
 * A handler with cleanup code refunds its booking if the job does not complete. Each effect happens once.
 * What a job committed before booking is kept.
@@ -51,6 +52,8 @@ class Job:
     """A cancellation request may have targeted it."""
     hit: bool = False
     """A cancellation request matched it and was acknowledged."""
+    has_acted: bool = False
+    """The function of a step that is not repeatable has been called."""
 
 
 @dataclass(slots=True)
@@ -59,7 +62,7 @@ class JobRun:
 
     name: str
     late: bool
-    """The run started after the job's cancellation was acknowledged."""
+    """The run started, or came to its last step, after the job's cancellation was acknowledged."""
     cancelled: bool = False
     knows: Booking = Booking.NONE
     insures: bool = False
@@ -103,6 +106,10 @@ class CancelOracle:
             self._cluster.probes.hit("cancel.runs_again")
         return run
 
+    def comes_to_last_step(self, run: JobRun) -> None:
+        """Record that a run is about to take the step that completes its job."""
+        run.late = run.late or self.jobs[run.name].hit
+
     def cancelled(self, run: JobRun) -> None:
         """Check that a cancellation seen by a handler was requested."""
         self.note("Cancelled", run.name)
@@ -124,6 +131,8 @@ class CancelOracle:
         """Check a tool call."""
         self.note("Tool", f"{tool} {run.name} {token}")
         self.expect(tool == "refund" or not run.late, f"{run.name} was cancelled, comes back, and calls {tool}")
+        if tool != "model" and run.name in self.jobs:
+            self.jobs[run.name].has_acted = True
         first = self._tokens.setdefault(f"{tool} {run.name}", token)
         self.expect(tool == "model" or first == token, f"{tool} of {run.name} happens as {first} and as {token}")
 
@@ -136,8 +145,8 @@ class CancelOracle:
         for name, job in self.jobs.items():
             outcome = ends.get(name)
             problem = ""
-            if job.hit and outcome == DONE:
-                problem = "was cancelled, and is done"
+            if job.hit and outcome == DONE and not job.has_acted:
+                problem = "was cancelled before any side effect, and is done"
             elif job.acknowledged and not job.targeted and outcome != DONE:
                 problem = "is not done, although it was never cancelled"
             elif job.cleans_up and f"book {name}" in self._tokens and outcome in {None, BEGUN}:

@@ -118,6 +118,7 @@ class MixedOracle(ReplayOracle):
     def called(self, asked: RequestedStep) -> None:
         """Check that a step whose function is starting is allowed to run."""
         self.last_activity_at = self._world.now
+        self.cancels.jobs[asked.run.name].has_acted = True
         if not asked.cleans_up:
             text = f"a cancelled turn begins something new: {asked.what}, in {self._handlers[asked.run.name]}"
             self.require(not asked.after_cancellation, "I47", text)
@@ -149,6 +150,11 @@ class MixedOracle(ReplayOracle):
             self._cancelled_in_handover.add(job)
         self._cancelled_at[job] = (process.name, process.truth.incarnation)
         self.cancels.hit(job)
+
+    def is_cancelled_here(self, process: ParticipantProcess, job: str) -> bool:
+        """Whether the participant that runs a job has itself acknowledged its cancellation, in this incarnation."""
+        is_here = self._cancelled_at.get(job) == (process.name, process.truth.incarnation)
+        return is_here and self.cancels.jobs[job].hit and job not in self._cancelled_in_handover
 
     def _cancellation_may_be_late(self, process: ParticipantProcess, job: str) -> bool:
         """Whether the job runs after a rollback, and not at the participant that logged its cancellation.

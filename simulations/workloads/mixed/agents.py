@@ -114,6 +114,7 @@ class Desk(Agent, kind="desk"):
                 raise
             oracle.cancels.cancelled(job)
             if not plan.cleans_up:
+                ctx.write_off()
                 raise
             self.process.cluster.probes.hit(f"mixed.tidies_and_{plan.cleans_up}s")
             await self._walk(ctx, job, "tidy", plan.cleanup).node(plan.cleanup, name)

@@ -55,7 +55,8 @@ class MixedWalk(InnerWalk):
         self._cleans_up = cleans_up
 
     def _asks(self, what: str) -> None:
-        asked = RequestedStep(self._job, what, self._cleans_up, after_cancellation=self._job.cancelled)
+        is_cancelled = self._job.cancelled or self._mixed.oracle.is_cancelled_here(self._process, self._job.name)
+        asked = RequestedStep(self._job, what, self._cleans_up, after_cancellation=is_cancelled)
         ASKED.set(Caller(self._bank, asked))
         CALLER.set(self._run.so_far())
 
@@ -76,6 +77,11 @@ class MixedWalk(InnerWalk):
         await self._ctx.step(self._bank.close, self._run.job, idempotent=True)
 
     # --- leaves -------------------------------------------------------------------------------------------------------
+
+    async def _inner(self, node: Node, given: str) -> object:
+        if not self._mixed.oracle.is_cancelled_here(self._process, self._job.name):
+            self._mixed.oracle.cancels.jobs[self._job.name].has_acted = True  # the step is not repeatable
+        return await super()._inner(node, given)
 
     async def _bare(self, node: Node, given: str) -> object:
         return await self._step(node._replace(how="method"), given)

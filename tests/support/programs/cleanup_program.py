@@ -149,6 +149,13 @@ class Order(Agent, kind="order"):
 
     @handler
     async def on_say(self, ctx: Context, say: Say) -> None:
+        try:
+            await self.process(ctx, say)
+        finally:
+            if ctx.cancelled:
+                ctx.write_off()
+
+    async def process(self, ctx: Context, say: Say) -> None:
         order = say.text
         kind, shape, _ = order.split(".")
         if shape == "callee" and not ctx.source.startswith("order/"):

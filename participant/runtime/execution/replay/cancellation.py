@@ -200,7 +200,7 @@ class RunCancelling:
 
     def stands(self) -> bool:
         """Whether the turn commits if its handler returns without having received the cancellation."""
-        return self.waits_for_effects() and (self._state.follows_commit or self.has_acted())
+        return self.waits_for_effects() and (self._state.follows_booking or self.has_acted())
 
     def is_acting(self) -> bool:
         state = self._state

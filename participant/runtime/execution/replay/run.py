@@ -319,11 +319,12 @@ class HandlerRun(RunState):
                 self.sequencer.add_task(task)
                 task.add_done_callback(lambda _: detector.after_handler())
 
-    def after_commit(self) -> None:
+    def after_commit(self, *, is_booking: bool) -> None:
         """Create the run that follows `Context.commit`."""
         self._host.history_digest = self.records.digest_after_commit()
         successor = self.context.run = HandlerRun(self.context)
         successor.follows_commit = True
+        successor.follows_booking = is_booking
         successor.follows_cleanup = self.cancelled
         successor.restarted = self.restarted
         successor.has_threads = self.has_threads

@@ -48,6 +48,8 @@ class RunState:
 
         self.follows_commit = False
         """Whether this run continues from a commit, rather than from the start of the handler."""
+        self.follows_booking = False
+        """Whether that commit has overtaken a pending cancellation, because it had side effects to book."""
         self.follows_cleanup = False
         """Whether the handler had received its cancellation before that commit."""
         self.has_threads = False

@@ -323,6 +323,7 @@ class TurnExecutor:
         effects = with_trace(turn.context, effects)
         if turn.envelope.is_request:
             effects = with_changes(turn.context, effects)
+        is_booking = run.cancelling.is_deferred and run.cancelling.stands()
         run.is_committing = True
         try:
             result = turn.commit(self._clock.now(), handler_continues=True)
@@ -335,7 +336,7 @@ class TurnExecutor:
             result = replace(result, steps=(*(step for step in result.steps if step.position != CANCELLATION), mark))
         if effects is not None and effects is not inherited:
             result = replace(result, steps=(*result.steps, effects))  # in the commit's record, for the same reason
-        run.after_commit()
+        run.after_commit(is_booking=is_booking)
         self.turns += 1
         # Record the turn before `begin_next`, which reuses the object and gives it the id of the next turn.
         self._committed(

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from participant import Rejected
+from participant.agents.steps.rules import TurnSteps
 from participant.runtime.execution.steps.dispatch import Dispatcher
 from participant.runtime.execution.steps.expired_keys import ExpiredKeys
 
@@ -35,7 +36,8 @@ def test_each_condition_is_needed_for_a_rejection(changed):
     case = SimpleNamespace(**(REUSE | ({changed: OTHER_EXPLANATIONS[changed]} if changed else {})))
     entry = SimpleNamespace(name="charge", spent=case.committed, message_id=case.recorded_by, claimed_at=0)
     call = SimpleNamespace(
-        run=SimpleNamespace(top=SimpleNamespace(records=SimpleNamespace(exist=case.is_replay))),
+        run=SimpleNamespace(top=SimpleNamespace(records=SimpleNamespace(exist=case.is_replay), calls=TurnSteps())),
+        call=SimpleNamespace(position=("step", "charge", 0, b"")),
         host=SimpleNamespace(in_lifecycle_turn=case.is_on_start),
         context=SimpleNamespace(turn_id=b"this turn", origin=case.origin),
     )
