@@ -63,6 +63,21 @@ EXACT_REPLAY: Final = Check(
     finds="A replay does not ask for [exactly what was recorded](deploys.md#exact-replay).",
     remedy="The turn is held. Put the edit under `ctx.patched`, or deploy the earlier code again.",
 )
+CHANGED_LOOKUP: Final = Check(
+    "changed-lookup",
+    Action.SAVES,
+    finds="A replayed `repeatable` step has [other arguments](steps.md#repeatable-steps-with-other-arguments) than "
+    "its record.",
+    remedy='None is needed: it runs again. To keep the recorded result, pass `intent=` or `diverged="replay"`.',
+)
+CHANGED_FILES: Final = Check(
+    "changed-files",
+    Action.SAVES,
+    finds="After an undo, a side effect that [has used the workspace](undo.md#steps-that-use-the-workspace) would run "
+    "again for other files.",
+    remedy="It is in doubt. Declare a step that is safe to repeat as `repeatable`, and such a tool with "
+    '`cut_off={NAME: "repeat"}`.',
+)
 KNOWN_OUTCOME: Final = Check(
     "known-outcome",
     Action.SAVES,
@@ -307,6 +322,21 @@ CHANGED_BOUND_VALUE: Final = Check(
     "a UUID. It has diverged.",
     remedy='Make such a value inside the step, and pass `diverged="replay"` until the open turns have ended. In new '
     "code, take it from `ctx`, and keep a client in a module's variable.",
+)
+UNCOMPARABLE_OBJECT: Final = Check(
+    "uncomparable-object",
+    Action.FAILS_TURN,
+    finds="A side effect is bound to [an object that cannot be compared](steps.md#objects-that-cannot-be-compared), "
+    "such as an open file or a client that the turn has made. It is not called.",
+    remedy="Give the step an `intent=` or a `key=`, or make the object inside its function. For `@once`, pass an id, "
+    "and name the object in `ignore=`.",
+)
+CHANGED_ARGUMENT: Final = Check(
+    "changed-argument",
+    Action.FAILS_TURN,
+    finds="A step's function [changes plain data in its arguments](steps.md#changed-arguments). A replay would lack "
+    "that change.",
+    remedy="Return the new value from the step, or change a copy inside its function.",
 )
 REDIRECTED_CALL: Final = Check(
     "redirected-call",

@@ -100,6 +100,7 @@ OPT_IN_WORKLOADS: Final = (
     "exact",
     "exact-unchanged",
     "adopted",
+    "settings",
 )
 """Workloads that run only when selected with `--workload`. Each generates its own options and faults."""
 RECOVERING_WORKLOADS: Final = (*WORKLOADS, "orders", "failing", "calls", "customers", "guests", *OPT_IN_WORKLOADS)
@@ -119,6 +120,7 @@ _WITHOUT_PEERS: Final = (
     "mistakes",
     "books",
     "adopted",
+    "settings",
 )
 """Some seeds of these workloads generate a single participant."""
 FEATURES: Final = (

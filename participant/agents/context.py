@@ -586,7 +586,7 @@ class Context(WorkflowHints):
             function: ``async def``, or a plain function, which runs in a thread. If it has an argument ``token``, it
                 gets the step's id: 32 hex digits that are the same on every replay. Pass it to the external service
                 as an idempotency key.
-            arguments: The function's arguments.
+            arguments: The function's arguments. It must not change the plain data in them.
             key: What this step is about, if you know it: ``key=order.id``. The step is then done once for this key, in
                 whichever turn of this agent, and in whatever order messages arrive. The token belongs to the key, too.
                 Every later step with the key returns the same result, for as long as the effect ledger keeps the entry.
@@ -601,11 +601,11 @@ class Context(WorkflowHints):
             idempotent: The call may be repeated: the external service deduplicates by token, or the function only
                 reads. It is also required for a function that itself takes steps, calls agents or asks questions.
             repeatable: True: the call may be repeated because its answer varies anyway, as a model's does. It implies
-                `idempotent`. A recorded result is used even if the arguments have changed. If the turn is cancelled,
-                or continues without the result, the function is cancelled too.
+                `idempotent`. If a replay has other arguments, it runs again. If the turn is cancelled, or continues
+                without the result, the function is cancelled too.
             codec: A `Codec` for a result that cannot be saved as it is.
-            intent: What must be the same when the turn runs again; default: all arguments. In a workflow, a deploy
-                may edit the arguments of a finished step, so say here whom it pays.
+            intent: What must be the same when the turn runs again; default: all arguments and bound values. A side
+                effect needs this or `key` if it is bound to an object that cannot be compared, such as an open file.
             diverged: What happens when the intent is not the same. ``refuse`` parks the turn with `StepDiverged`.
                 ``replay`` takes the recorded result. ``ask`` asks a question: the answer ``replay`` takes the result,
                 any other one refuses. ``again`` runs a `repeatable` function again, which finds its inner steps.
@@ -1081,10 +1081,10 @@ class Context(WorkflowHints):
 
     @property
     def has_script(self) -> bool:
-        """Internal: whether a script binds its replays. Nested steps, chats and undo have their own rules."""
+        """Internal: whether a script binds its replays. Chats and undo have their own rules."""
         if doubtful_outputs.is_renumbered(self._message.headers) and not self.is_workflow:
             return False  # its batch has lost records, so the earlier runs of this turn had another message
-        return not (self.within or self.is_conversation or self._message.type.startswith(UNDO_PREFIX))
+        return not (self.is_conversation or self._message.type.startswith(UNDO_PREFIX))
 
     @property
     def keeps_repairable(self) -> bool:

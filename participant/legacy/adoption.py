@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from participant.agents.steps.identify import BoundValues, Reading
+from participant.agents.steps.identify import EXACT, BoundValues, Reading
 from participant.agents.steps.identity import UNREADABLE, Identity, Match, compare, compare_values
 from participant.agents.steps.record_index import identity_digests
 from participant.agents.steps.rules import StepCall
@@ -51,8 +51,8 @@ class NewIdentity(msgspec.Struct, array_like=True, frozen=True):
     identity: Identity
     code_version: int
     """The latest code that has made this call."""
-    stable_clues: tuple[bytes, ...] | None = None
-    """If some bound values have differed between runs: the clues of the old identity that have not."""
+    stable_values: tuple[bytes, ...] | None = None
+    """If some bound values have differed between runs: those of its `Identity.value_digests` that have not."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(NewIdentity).decode
@@ -137,7 +137,7 @@ class Adoption:
     def _belongs_to_another(self, record: RecordedCall, readings: Readings) -> bool:
         """Whether a run has found the record's own call behind a borrower. Lending it again would repeat that run."""
         recorded = self._past.matcher.identity_of(record)
-        if recorded is None or not record.traits.needs_equal_call:
+        if recorded is None or not record.traits.is_reserved:
             return False
         return compare(recorded, readings.old) is not Match.EQUAL
 
@@ -149,7 +149,7 @@ class Adoption:
         # The higher levels read a step as it is read today. Only the digests show which level has made the records.
         recorded = self._recorded_digests[call.name]
         if recorded.isdisjoint(_bound_digests(old)) and not recorded.isdisjoint(_bound_digests(exact)):
-            return Readings(exact, exact, new, call.bound_values)
+            old, old_values = self._read(call, EXACT)
         return Readings(exact, old, new, old_values)
 
     @cached_property
@@ -180,9 +180,9 @@ class Adoption:
         if new is None:
             return Match.DIFFERENT
         match = compare(new.identity, readings.new)
-        if match is not Match.DIFFERENT or new.stable_clues is None:
+        if match is not Match.DIFFERENT or new.stable_values is None:
             return match
-        if not set(new.stable_clues).issubset(readings.old.clues):  # rule 4
+        if not set(new.stable_values).issubset(readings.old.value_digests):  # rule 4
             return Match.DIFFERENT
         return min(Match.SIMILAR, compare_values(new.identity.arguments, readings.new.arguments))
 
@@ -198,7 +198,7 @@ class Adoption:
         old = readings.old
         # A call that equals the new identity may have borrowed the record in an earlier run. Its owner may still come.
         if self._fit(record, readings) is not Match.EQUAL or compare(recorded, old) is not Match.EQUAL:
-            self._past.matcher.watch_for_rivals(record, call, old)
+            self._past.matcher.lend_unproven(record, call, old)
         identity = replace(recorded, place=old.place, situation=old.situation, caller_situation=old.caller_situation)
         _identify_as(call, identity, readings.old_values)
 
@@ -223,7 +223,7 @@ class Adoption:
         if difference_of(recorded, call.identity) is not Difference.BOUND_VALUES:
             return False
         if UNREADABLE in (recorded.bound, call.identity.bound):
-            return False  # no rival could show that the guess is wrong
+            return False  # no later call could show that the guess is wrong
         if call.repeatable or (call.harmless and not past.is_harmless(record)):
             return False  # it needs no guess: it accepts any record, or runs again and has its nested steps compared
         # The hidden values of an ``intent=`` are among the bound ones.
@@ -231,7 +231,7 @@ class Adoption:
             return False
         if not bound.is_beside_arguments:
             return False  # only the bound values can say whom it pays
-        return self._is_unchanged(record, recorded, call.identity) and past.matcher.keeps_order(record, call)
+        return self._is_unchanged(record, recorded, call.identity) and past.matcher.keeps_order(record)
 
     def _is_unchanged(self, record: RecordedCall, recorded: Identity, identity: Identity) -> bool:
         """Whether the code, the state and the replies are the same as when the record was made."""
@@ -251,28 +251,28 @@ class Adoption:
             return b""
         matcher = self._past.matcher
         recorded = None if record is None else matcher.identity_of(record)
-        stable_clues = None
+        stable_values = None
         if record is None or recorded is None:
             _identify_as(call, readings.old, readings.old_values)
         elif self._fit(record, readings) is not Match.DIFFERENT:
-            stable_clues = self._new[record.position].stable_clues
+            stable_values = self._new[record.position].stable_values
         elif call.compare_with(recorded) is not Match.DIFFERENT:
-            stable_clues = self._stable_clues(record, recorded, readings)
+            stable_values = self._stable_values(record, recorded, readings)
         elif not (call.line is not None and call.diverged == "replay" and matcher.has_ended(record)):
             return record.traits.new_identity  # it has diverged, or would take any record
         if readings.old_values is None and (recorded is None or compare(recorded, readings.new) is not Match.DIFFERENT):
             return b""  # all releases read it alike
-        encoded = msgspec.msgpack.encode(NewIdentity(readings.new, self._past.code_version_of(call), stable_clues))
+        encoded = msgspec.msgpack.encode(NewIdentity(readings.new, self._past.code_version_of(call), stable_values))
         if record is not None and encoded != record.traits.new_identity:
             self._past.history.due = True
         return encoded
 
-    def _stable_clues(self, record: RecordedCall, recorded: Identity, readings: Readings) -> tuple[bytes, ...] | None:
+    def _stable_values(self, record: RecordedCall, recorded: Identity, readings: Readings) -> tuple[bytes, ...] | None:
         """Apply rule 4 to a call that fits its record's old identity, and no new one."""
         old = readings.old
-        stable = tuple(clue for clue in recorded.clues if clue in old.clues)
-        # Level 0 compared only the class of some objects, but their clues show whether they have differed.
-        has_other_objects = old.has_unknowns and stable != recorded.clues
+        stable = tuple(digest for digest in old.value_digests if digest in recorded.value_digests)
+        # Level 0 compared only the class of some objects, but these digests show whether they have differed.
+        has_other_objects = old.has_unknowns and bool(recorded.value_digests) and stable != old.value_digests
         if readings.is_unstable or has_other_objects or record.position in self._new:
             return stable
         return None

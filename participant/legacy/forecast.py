@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.history import Standing, decode_traits
+from participant.agents.steps.identity import decode_identity
 from participant.agents.steps.unknown_outcomes import HOW_TO_CATCH
 from participant.effects.entries import Kind, State, plain_name
 from protocol import checks
@@ -28,9 +29,16 @@ def forecast(entry: Entry, replayed: Traits | None) -> str:
         entry: Its entry in the effect ledger.
         replayed: The traits that the new code has given a step of this name, if an open turn has reached one.
     """
-    if entry.kind is not Kind.STEP or not entry.traits or entry.name.startswith(_TOOL):
+    if entry.kind is not Kind.STEP or not entry.traits:
         return ""
     recorded = decode_traits(entry.traits)
+    if replayed is None and _may_be_uncomparable(recorded):
+        return checks.UNCOMPARABLE_OBJECT.describe(
+            f"step {plain_name(entry.name)} was bound to an object that cannot be compared. Unless that is a lock or "
+            "part of a long-lived client, a new turn would stop there. Give the step an intent= or a key="
+        )
+    if entry.name.startswith(_TOOL):
+        return ""
     has_had_all_checks = recorded.standing is not Standing.UNKNOWN or bool(recorded.line)
     declared = replayed or recorded
     if has_had_all_checks or declared.repeatable:
@@ -49,3 +57,11 @@ def forecast(entry: Entry, replayed: Traits | None) -> str:
             "If it only reads, pass repeatable=True"
         )
     return ""
+
+
+def _may_be_uncomparable(recorded: Traits) -> bool:
+    """Earlier releases did not record which object it was. The replay of an open turn sees that, and warns itself."""
+    identity = decode_identity(recorded.identity)
+    if identity is None or recorded.standing is not Standing.UNKNOWN or recorded.repeatable:
+        return False
+    return identity.has_unknowns and not identity.declared

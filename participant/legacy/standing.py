@@ -53,13 +53,18 @@ def _is_work(entry: FinishedStep) -> bool:
 
 
 def note_old_records(history: ReplayHistory) -> None:
-    """At its first replay, note that the earlier release itself has recorded calls in an adopted turn."""
+    """At its first replay, note that the earlier release itself has recorded calls in a turn."""
     history.record_read(_OLD_RECORDS, b"")
 
 
 def has_old_records(history: ReplayHistory) -> bool:
     """False for a turn that has only inherited its adoption. Its records are those of this release."""
     return _OLD_RECORDS in history.reads
+
+
+def is_of_earlier_release(history: ReplayHistory) -> bool:
+    """Whether an earlier release has begun the turn, at any level. `history` is that of the handler's own run."""
+    return history.standing is not Standing.OWN or _OLD_RECORDS in history.reads
 
 
 def inherited_standing(before_commit: FinishedStep | None, code_version: int) -> Standing:

@@ -16,7 +16,7 @@ from participant.agents.replay.earlier import read_earlier
 from participant.agents.replay.history import Standing
 from participant.agents.steps.nested import top_of
 from participant.effects.entries import step_around
-from participant.legacy.standing import inherited_standing, standing_of
+from participant.legacy.standing import inherited_standing, is_of_earlier_release, standing_of
 from participant.state.warn_once import warn_once
 from protocol import checks
 
@@ -40,19 +40,20 @@ WAIVED: Final = frozenset(
         checks.REPEATED_COMMIT,
         checks.RUN_WITHOUT_STEPS,
         checks.SHARED_DEPS,
-        checks.UNDECLARED_APPROVALS,
         checks.UNDECLARED_ATTRIBUTE,
         checks.UNHANDLED_TIMER,
         checks.UNNAMED_CAPABILITY,
         checks.UNTYPED_ENUM,  # only in a step's result, which ends with the turn
     }
 )
-
 NEW_CHECKS: Final = frozenset(
     {
         checks.ABANDONED_COMPENSATION,
+        checks.CHANGED_ARGUMENT,
+        checks.CHANGED_FILES,
         checks.DENIED_SIDE_EFFECT,
         checks.STANDING_SIDE_EFFECT,
+        checks.UNCOMPARABLE_OBJECT,
         checks.UNDECLARED_APPROVALS,
     }
 )
@@ -81,16 +82,17 @@ def is_adopted(context: Context) -> bool:
     return standing_of(earlier, journal.values(), inherited) is Standing.ADOPTED
 
 
-def _has_old_records(context: Context) -> bool:
+def began_before_upgrade(context: Context) -> bool:
     """Whether an earlier release has begun a turn, with or without a script."""
     run = top_of(context).run
-    return run is not None and run.records.exist and Standing.UNKNOWN in run.records.earlier.standings
+    history = None if run is None else run.sequencer.history
+    return is_adopted(context) if history is None else is_of_earlier_release(history)
 
 
 def waives(context: Context, check: checks.Check, mistake: str) -> bool:
     """Whether a turn continues after this mistake. If so, the log and ``cleancut check`` warn of it."""
-    was_allowed_at_every_level = check in NEW_CHECKS and _has_old_records(context)
-    if not (was_allowed_at_every_level or ((check in WAIVED or check in NEW_CHECKS) and is_adopted(context))):
+    is_waived = began_before_upgrade(context) if check in NEW_CHECKS else check in WAIVED and is_adopted(context)
+    if not is_waived:
         return False
     kind = context.self_id.partition("/")[0]
     general = mistake.replace(context.self_id, f"{kind}/...")  # one warning for all agents of a kind

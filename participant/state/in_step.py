@@ -12,6 +12,8 @@ An in-place change is found only afterwards, when the step may have paid. So the
 An agent with its own ``capture`` has no working copies, and that method must not be called during a turn, so the
 attributes that it references are checked instead.
 
+The plain data in a step's arguments is watched in the same way (`ArgumentWatch`), since a replay lacks its changes too.
+
 A step keeps running when its turn fails or is rolled back, and the next run gets its result. So it stays watched: both
 the discarded working copies, and the private copies that it reads from then on.
 """
@@ -63,6 +65,10 @@ class HandlerActivity(Protocol):
         """Whether the handler waits for a thread or a socket of its own."""
         ...
 
+    def any_waits_for_io(self) -> bool:
+        """The same, but a thread that is itself in a call does not count."""
+        ...
+
 
 class _Watched(msgspec.Struct):
     """A working copy, all those of one field, or an attribute that ``capture`` reads."""
@@ -79,7 +85,7 @@ class _Watched(msgspec.Struct):
 class ChangeDetector:
     """Detects in-place changes to a turn's working copies while any of its steps runs."""
 
-    __slots__ = ("_handler", "_idle_marker", "_outlives_turn", "_state", "seen", "steps")
+    __slots__ = ("_handler", "_idle_marker", "_outlives_turn", "_state", "arguments", "seen", "steps")
 
     def __init__(self, state: AgentState, handler: HandlerActivity) -> None:
         self._state = state
@@ -88,6 +94,7 @@ class ChangeDetector:
         self._outlives_turn = False
         self.seen: dict[object, _Watched] = {}
         self.steps: dict[StepWatch, None] = {}
+        self.arguments: dict[ArgumentWatch, None] = {}
 
     def add(
         self, key: object, name: str, about: object, make: Callable[[], Watch | ContentWatch], *, always: bool = False
@@ -103,6 +110,13 @@ class ChangeDetector:
             watch = content_watch(cell)
             watched = self.seen.setdefault(cell.spec, _Watched(cell.name, cell.spec, watch.renewed, watch))
         cast("ContentWatch", watched.watch).add(values)
+
+    def release_if_unused(self) -> None:
+        """Drop all references once no step runs, or the commit would mistake them for ones that the user retained."""
+        if not self.steps:
+            self.seen.clear()
+            if not self.arguments:
+                self._handler.detector = None
 
     def distrust_baselines(self) -> None:
         """Blame no step at the next check, since a baseline may lack a change by the handler."""
@@ -133,9 +147,10 @@ class ChangeDetector:
                 if self._handler.idle_marker() != now:
                     self.distrust_baselines()
                 changed.append(watched)
+        changed_arguments = [(watch, name) for watch in tuple(self.arguments) for name in watch.take_changes()]
         self._idle_marker = now
         # The marker is read again because the handler may have resumed while a step's thread was comparing.
-        if not changed or now is None or not before == now == self._handler.idle_marker():
+        if not (changed or changed_arguments) or now is None or not before == now == self._handler.idle_marker():
             return
         if not (self._outlives_turn or self._state.in_turn()):
             return
@@ -145,6 +160,50 @@ class ChangeDetector:
                 _warn(watched.step or " or ".join(names), self._state, watched.name, watched.about)
                 for step in tuple(self.steps):
                     step.on_change(watched.step or " or ".join(names), watched.name)
+        if changed_arguments and not self._handler.any_waits_for_io():
+            for watch, name in changed_arguments:
+                watch.on_change(name)
+
+
+class ArgumentWatch:
+    """Watches the plain data in the arguments of one call of a step's function.
+
+    Args:
+        arguments: The mutable ones, by name.
+        on_change: Gets the name of an argument that has changed while the code that awaits the step was idle.
+    """
+
+    __slots__ = ("_arguments", "_watches", "on_change")
+
+    def __init__(self, arguments: dict[str, object], on_change: Callable[[str], None]) -> None:
+        self._arguments = arguments
+        self._watches: dict[str, ContentWatch] = {}
+        self.on_change = on_change
+
+    def take_changes(self) -> list[str]:
+        """Return the names of the arguments that have changed since the last call."""
+        changed = [name for name, watch in self._watches.items() if not watch.unchanged()]
+        for name in changed:
+            self._watches[name].renewed()
+        return changed
+
+    async def around(
+        self, call: Callable[[], Awaitable[T]], state: AgentState, handler: HandlerActivity, *, is_large: bool
+    ) -> T:
+        """Run the step's function. Each check reads all watched arguments, so only a few steps are watched at once."""
+        detector = handler.detector or ChangeDetector(state, handler)
+        if len(detector.arguments) >= (1 if is_large else NEAR_MAX):
+            return await call()
+        handler.detector = detector
+        detector.after_handler()
+        self._watches = {name: ContentWatch([value]) for name, value in self._arguments.items()}
+        detector.arguments[self] = None
+        try:
+            return await call()
+        finally:
+            detector.check()
+            del detector.arguments[self]
+            detector.release_if_unused()
 
 
 class StepWatch:
@@ -242,10 +301,7 @@ class StepWatch:
             if (detector := self._detector) is not None:
                 detector.check()
                 detector.steps.pop(self, None)
-                if not detector.steps:
-                    # Drop these references, or the commit would mistake them for ones that the user retained.
-                    self._handler.detector = None
-                    detector.seen.clear()
+                detector.release_if_unused()
             STEP_WATCH.reset(reset_token)
 
     def _begin(self, arguments: Iterable[object]) -> None:

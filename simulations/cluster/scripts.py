@@ -1,10 +1,12 @@
-"""Makes turns run without a script, as `Options.scripts` asks."""
+"""Makes turns run without a script, as on accepted code, as `Options.scripts` asks."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from participant.agents.context import Context
+from participant.agents.steps.nested import InnerContext
+from participant.runtime.execution.replay.records import RunRecords
 from simulations.world.patcher import Patcher
 
 if TYPE_CHECKING:
@@ -19,4 +21,6 @@ def omit_scripts(cluster: SimulatedCluster, stack: ExitStack) -> None:
         return
     patcher = Patcher()
     stack.callback(patcher.undo)
-    patcher.method(Context, "has_script", lambda _: property(lambda _context: False))
+    for context in (Context, InnerContext):
+        patcher.method(context, "has_script", lambda _: property(lambda _context: False))
+    patcher.method(RunRecords, "tolerates_edits", lambda _: property(lambda _records: True))

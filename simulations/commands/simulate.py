@@ -91,6 +91,7 @@ def simulate() -> None:
             "exact",
             "exact-unchanged",
             "adopted",
+            "settings",
         ]
     ),
     help="What the agents do.",

@@ -113,6 +113,7 @@ class SeedRange(click.ParamType[range]):
             "exact",
             "exact-unchanged",
             "adopted",
+            "settings",
             ALL,
         ]
     ),

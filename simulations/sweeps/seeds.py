@@ -95,6 +95,7 @@ _DRAWS: Final[dict[str, Callable[[int], Run]]] = {
     "exact": lambda seed: generate_exact(seed, EDITED, _generate_named),
     "exact-unchanged": lambda seed: generate_exact(seed, UNCHANGED, _generate_named),
     "adopted": partial(generate_restarts, workload="adopted", database_in=0),
+    "settings": partial(generate_restarts, workload="settings"),
     "books": generate_books,
     "rewrites": generate_rewrites,
     "routine": generate_routine,

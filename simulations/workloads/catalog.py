@@ -17,6 +17,7 @@ from simulations.workloads.cleanups import Cleanups
 from simulations.workloads.conversation import Conversation
 from simulations.workloads.customers import Customers
 from simulations.workloads.edits.payrolls.workload import Payrolls
+from simulations.workloads.edits.settings import Settings
 from simulations.workloads.edits.waits.workload import Waits
 from simulations.workloads.edits.workload import Edits
 from simulations.workloads.erasure import Erasing
@@ -127,4 +128,5 @@ _KINDS: Final[dict[str, type[Workload]]] = {
     "rewrites": Rewrites,
     "routine": Routine,
     "adopted": Adopted,
+    "settings": Settings,
 }

@@ -86,9 +86,12 @@ def test_a_mutant_is_caught(monkeypatch, bug):
 
 VERSIONS = ["good", "good", "broken", "good", "last"]
 PAYMENTS = set()
+BUILDS = []
+DECISIONS = []
 
 
 def build(folder: Path) -> str:
+    BUILDS.append(None)
     return (folder / "code").read_text()
 
 
@@ -116,6 +119,17 @@ def no_result_is_stale(cut):
 def only_the_last_edit_remains(cut):
     assert [code for code, _ in cut.state("builder/a")["built"]] == ["last"]
     assert len(PAYMENTS) == 1, "the payment is repeated"
+    assert len(BUILDS) <= 1 + len(DECISIONS), "a side effect has run again without a decision"
+
+
+def let_it_run(step):
+    DECISIONS.append(step)
+    return DidNotHappen()
+
+
+def reset():
+    for book in (PAYMENTS, BUILDS, DECISIONS):
+        book.clear()
 
 
 @pytest.fixture
@@ -131,8 +145,8 @@ def edit_messages(seeds):
         start=[("builder/a", message) for message in messages[1:]],
         invariant=no_result_is_stale,
         eventually=only_the_last_edit_remains,
-        settle=lambda _: DidNotHappen(),
-        reset=PAYMENTS.clear,
+        settle=let_it_run,
+        reset=reset,
         seeds=seeds,
     )
 
@@ -155,3 +169,10 @@ def test_a_mutant_of_file_inputs_is_found(monkeypatch, function, violation):
     monkeypatch.setattr(f"participant.runtime.workspaces.{function}", lambda *_: False)
     with pytest.raises(AssertionError, match=violation):
         edit_messages(range(10))
+
+
+@pytest.mark.usefixtures("undo_of_the_newest_input")
+def test_a_side_effect_that_runs_again_for_other_files_is_found(monkeypatch):
+    monkeypatch.setattr("participant.runtime.execution.steps.reuse._may_run_again", lambda *_: True)
+    with pytest.raises(AssertionError, match="without a decision"):
+        edit_messages(range(1))

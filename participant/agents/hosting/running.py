@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
 from participant.agents.replay.history import Standing
+from participant.agents.steps.changed_arguments import with_argument_watch
+from participant.agents.steps.heuristics.forms import PRIMITIVES
 from participant.agents.steps.rules import IN_STEP, INNER
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch, describe_change
@@ -18,7 +20,7 @@ from protocol.epochs.journal import CHANGED_STATE, note_in
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
+    from collections.abc import Callable, Collection, Coroutine
 
     from participant.agents.steps.rules import StepCall
 
@@ -80,9 +82,9 @@ def report(check: checks.Check, mistake: str, about: object = None) -> None:
 
 
 def watched(
-    step: StepCall, call: Callable[[], Coroutine[Any, Any, T]], arguments: Iterable[object]
+    step: StepCall, call: Callable[[], Coroutine[Any, Any, T]], arguments: Collection[object]
 ) -> Coroutine[Any, Any, T]:
-    """Call a step's function, and detect if it changes the agent's state."""
+    """Call a step's function, and detect if it changes the agent's state or its own arguments."""
     context = TURN_CONTEXT.get()
     if not isinstance(context, Context) or context.run is None:
         return call()
@@ -90,7 +92,9 @@ def watched(
     on_change = partial(_fail_for_change, context, step)
     is_adopted = context.run.top.history.standing is Standing.ADOPTED
     watch = StepWatch(state, step.name, context.run.sequencer, on_change, only_warns=is_adopted)
-    return watch.around(call, arguments)
+    if PRIMITIVES.issuperset(map(type, arguments)):
+        return watch.around(call, arguments)
+    return with_argument_watch(context, step, partial(watch.around, call, arguments))()
 
 
 def _fail_for_change(context: Context, step: StepCall, culprit: str, field: str) -> None:

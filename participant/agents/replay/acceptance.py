@@ -33,6 +33,11 @@ def is_accepted(journal: Mapping[Position, FinishedStep], code_version: int) -> 
     return _POSITION in journal and journal[_POSITION].intent == b"%d" % code_version
 
 
+def was_ever_accepted(journal: Mapping[Position, FinishedStep]) -> bool:
+    """Whether an operator has accepted any code for a turn. Its records may still describe the calls before that."""
+    return _POSITION in journal
+
+
 def use(journal: Mapping[Position, FinishedStep], code_version: int, history: ReplayHistory) -> bool:
     """Use up the decision. Return False if there is none for this code, or an earlier run has used it."""
     if not is_accepted(journal, code_version):

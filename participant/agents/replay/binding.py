@@ -214,9 +214,9 @@ ROWS: Final = (
         (Moment.DEPARTURE,),
     ),
     Row(
-        "No retry may skip a decision. A changed setting does not show as an edit.",
+        "No retry or restart may skip a decision. A changed setting does not show as an edit.",
         _LINES,
-        {"failed_attempt": True, "cancelled": False, "restarted": False, "leads_to_answer": True, "same_input": True},
+        {"cancelled": False, "leads_to_answer": True, "same_input": True},
         (Moment.DEPARTURE,),
     ),
     Row(

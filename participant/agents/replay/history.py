@@ -48,6 +48,7 @@ PAUSE: Final = "pause"
 LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
 _ABANDONED: Final = b"cleancut abandoned\0"
+_OUTDATED: Final = b"cleancut outdated\0"
 _ATTEMPTS_WRITTEN_MAX: Final = 20
 """A step that is tried for hours must not fill the effect ledger with pages."""
 
@@ -122,7 +123,7 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     errors_seen: int = 0
     """How many calls had raised in its run."""
     required_clues: tuple[bytes, ...] = ()
-    """A run gave this record to a call without these, and then made one with them. So no other call may get it."""
+    """Releases 0.6.0 to 0.8.0 set these if a run had given the record to the wrong call. See `is_reserved`."""
     former_position: Position | None = None
     """Its position before a deploy added or removed its key. The record there describes the same call."""
     timeouts: tuple[RecordedTimeout, ...] = ()
@@ -137,6 +138,11 @@ class Traits(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaul
     """That of its turn. A sequential handler writes no page that could say so."""
     new_identity: bytes = b""
     """In an adopted turn: an encoded `participant.legacy.adoption.NewIdentity`."""
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether only an equal call may get this record."""
+        return self.needs_equal_call or bool(self.required_clues)
 
 
 class RecordedCall(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -435,6 +441,14 @@ class ReplayHistory:
     def may_abandon_again(self, step: Position) -> bool:
         """Whether the event at which an earlier run gave this step up may still be ahead."""
         return bool(self.ahead) and step not in self.ahead and _ABANDONED + encode(step) in self.reads
+
+    def record_outdated(self, step: Position) -> None:
+        """Record that a ``repeatable`` step with other arguments has run in this one's place."""
+        self.record_read(_OUTDATED + encode(step), b"")
+
+    def is_outdated(self, step: Position) -> bool:
+        """Whether `record_outdated` was called for this step."""
+        return bool(self.reads) and _OUTDATED + encode(step) in self.reads
 
     def next_expiry(self, timeouts: Iterable[RecordedTimeout]) -> ReplayEvent | None:
         """Return the first expiry of one of these timeouts that is yet to be replayed."""

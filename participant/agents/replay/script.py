@@ -13,6 +13,8 @@ Rules:
     * Nothing new starts, and the turn does not end, before the run has reached all lines.
     * Until then it stores no change to the lines or the events. So a hold lasts, and the earlier code finds its past.
     * The table says which lines bind (`participant.agents.replay.binding`). The others are dropped.
+    * A handler that restarts after a commit may make other requests on its way back, such as a login. On the same code
+      only its answers bind then, and only a new side effect or its end must wait for them.
     * A line binds only as long as what has led to it. Another state, another reply or a forgotten error ends the script
       there, and so does an operator's decision. The matcher of steps then decides alone.
     * The script of an adopted turn (`participant.legacy.standing`) holds only edited code. Its release let a sleep or a
@@ -35,7 +37,8 @@ from participant.agents.replay.binding import Facts, Moment, Sort, binds
 from participant.agents.replay.history import LIMIT, PAUSE, Standing
 from participant.agents.replay.lines import Line, Origin
 from participant.agents.steps.identity import Match, compare_values, decode_identity
-from participant.effects.entries import Kind
+from participant.effects.entries import Kind, plain_name
+from participant.legacy.standing import is_of_earlier_release
 
 if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayEvent
@@ -61,7 +64,7 @@ class Departure(msgspec.Struct, frozen=True):
 
 def step_name(name: str) -> str:
     """Return the name of a step's line."""
-    return f"step {name}"
+    return f"step {plain_name(name)}"
 
 
 class Script:
@@ -80,6 +83,8 @@ class Script:
         self._by_lane: defaultdict[str, deque[Line]] = defaultdict(deque)
         """The lines that this run has yet to reach."""
         self.lines_left = 0
+        self.seeks_answers = False
+        """Whether the handler has restarted on the same code, and has yet to reach answered questions."""
         self._reached: dict[Line, None] = {}
         self._pending: list[Line] = []
         """New lines of a run that may still be held or parked. Its code may be the wrong one, so they are not kept."""
@@ -167,9 +172,14 @@ class Script:
         earlier = self._past.earlier
         binding: list[Line] = []
         leads_to_answer = False
+        is_restart = self._facts["restarted"] and not self.is_edited
         for line in reversed(unreached):
             has_succeeded = line.position in earlier.ranks and line.position not in earlier.failed
-            leads_to_answer |= line.sort is Sort.RECEIVE or (line.sort is Sort.QUESTION and has_succeeded)
+            is_answer = line.sort is Sort.RECEIVE or (line.sort is Sort.QUESTION and has_succeeded)
+            if is_restart:
+                leads_to_answer = is_answer and not is_of_earlier_release(self._history)
+            else:
+                leads_to_answer |= is_answer
             facts: Facts = {
                 **self._facts,
                 "cancelled": is_cancelled and not line.lane.endswith(CLEANUP_SUFFIX),
@@ -183,6 +193,10 @@ class Script:
         for line in reversed(binding):
             self._by_lane[line.lane].append(line)
         self.lines_left = len(binding)
+        self.seeks_answers = is_restart and bool(binding)
+        if self.seeks_answers:
+            self._is_complete = False
+            return  # the other lines stay until these are reached, since the run may yet be held
         if not binding:
             self._history.unfreeze()
         kept = {*binding, *self._reached}
@@ -236,7 +250,7 @@ class Script:
         has_survived = bool(self._early) and self._early.pop(line, None) is not None
         if not has_survived:
             line.lane += self._suffix
-        if self.lines_left and is_ordered and line.lane != self._suffix:
+        if self.lines_left and is_ordered and line.lane != self._suffix and not self.seeks_answers:
             self._find_lane(line)
         if expiry and not has_survived and self._is_early(line, expiry, calls_before, is_ordered=is_ordered):
             self._early[line] = expiry.of
@@ -246,6 +260,9 @@ class Script:
             line.after = tuple([event.of for event in events if event.of[0] != PAUSE])
             self._events_seen = history.at
         line.replies, self._replies = self._replies, ()
+        if self.seeks_answers:
+            self._seek_answer(line)
+            return None
         if self.lines_left and (lines := self._by_lane[line.lane]):
             if not is_ordered:
                 recorded = next((other for other in lines if _is_same(other, line)), None)
@@ -264,13 +281,29 @@ class Script:
         self.keep_pending()
         return None
 
+    def _seek_answer(self, line: Line) -> None:
+        """Note a request of a restarted handler. Once it has come to all answers, its requests replace the script."""
+        self._pending.append(line)
+        answers = (recorded for lines in self._by_lane.values() for recorded in lines)
+        recorded = next((answer for answer in answers if _is_same(answer, line)), None)
+        if recorded is None:
+            return
+        self._by_lane[recorded.lane].remove(recorded)
+        self.lines_left -= 1
+        line.position = recorded.position
+        if not self.lines_left:
+            self.end()
+            self._history.replace_lines(self._pending)
+            self._reached.update(dict.fromkeys(self._pending))
+            self._pending = []
+
     def _is_early(self, line: Line, expiry: ReplayEvent, calls_before: int, *, is_ordered: bool) -> bool:
         """Whether the recorded run has seen this expiry before it could make this request."""
         if line.sort in {Sort.SEND, Sort.READING}:
             return False
         if line.sort is Sort.WAIT and self._has_line(line, is_ordered=is_ordered):
             return False  # not every wait can be put off and passed again
-        lines = self._history.lines
+        lines = [] if self.seeks_answers else self._history.lines
         before = set(takewhile(lambda recorded: expiry.of not in recorded.after, lines))
         own = [recorded for recorded in self._by_lane[line.lane] if recorded in before]
         if any(is_ordered or _is_same(recorded, line) for recorded in own):

@@ -129,10 +129,14 @@ class Unreached:
         return unseen and {position for position in unseen if not self._may_be_removed(position)}
 
     def _may_be_removed(self, position: Position) -> bool:
-        """Whether an edit may have removed or renamed a step, as a script allows for a ``repeatable`` one."""
+        """Whether a ``repeatable`` step was replaced, or an edit may have removed it, as a script allows."""
         past = self.past
         record = past.matcher.earlier.get(position)
-        if past.history.script_origin is None or record is None or not record.traits.repeatable:
+        if record is None or not record.traits.repeatable:
+            return False
+        if past.history.is_outdated(position):
+            return True
+        if past.history.script_origin is None:
             return False
         return past.is_harmless(record) and past.has_other_code
 

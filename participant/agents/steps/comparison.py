@@ -28,13 +28,7 @@ def match_of(recorded: RecordedCall, call: Call) -> Match:
 def is_equal(recorded: RecordedCall, call: Call) -> bool:
     """Whether a call has the function and the values of a record."""
     is_same_function = (*recorded.position[:2], recorded.traits.owner) == (call.kind, call.name, call.owner)
-    return is_same_function and has_required_clues(recorded, call) and match_of(recorded, call) is Match.EQUAL
-
-
-def has_required_clues(recorded: RecordedCall, call: Call) -> bool:
-    """False if an earlier run has reserved the record for a call with clues that this one lacks."""
-    required = recorded.traits.required_clues
-    return not required or (call.identity is not None and set(required).issubset(call.identity.clues))
+    return is_same_function and match_of(recorded, call) is Match.EQUAL
 
 
 def differs_only_in_name(recorded: RecordedCall, other: RecordedCall | Call) -> bool:

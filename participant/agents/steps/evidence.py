@@ -8,6 +8,7 @@ from participant.agents.steps import verdicts
 from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.comparison import match_of
 from participant.agents.steps.identity import NOTHING, Match
+from participant.agents.steps.owners import is_another
 from participant.agents.steps.rules import REFUSE, StepCall
 from participant.agents.steps.verdicts import Difference, Evidence, Verdict, difference_of
 from participant.effects.entries import intent_digest
@@ -25,6 +26,11 @@ class Past(Protocol):
     """What the rule needs to know about the earlier runs of a turn."""
 
     matcher: Matcher
+
+    @property
+    def tolerates_edits(self) -> bool:
+        """Whether an earlier release has begun the turn, or an operator has accepted edited code."""
+        ...
 
     def is_current(self, traits: Traits) -> bool:
         """Whether the running code has made a record."""
@@ -47,9 +53,14 @@ def examine(past: Past, call: Call, record: RecordedCall | None) -> Verdict:
         return verdicts.judge(evidence)
     recorded = matcher.identity_of(record)
     evidence.difference = _difference(record, recorded, call)
-    if evidence.difference is Difference.ARGUMENTS and call.identity.place is not None:
+    is_in_workflow = call.identity.place is not None
+    if (
+        evidence.difference is Difference.ARGUMENTS
+        and is_in_workflow
+        and (call.matches_by_input or past.tolerates_edits)
+    ):
         # A harmless step that took no record would run again, which sends a reworded notice twice.
-        evidence.keeps_order = call.harmless or matcher.keeps_order(record, call)
+        evidence.is_unambiguous = call.harmless or _is_only_candidate(past, call, call.identity, record)
         evidence.is_declared = _is_declared(call, record, recorded)
         evidence.follows_deploy = not past.is_current(record.traits)
         evidence.is_finished = past.has_succeeded(record.position) if call.harmless else matcher.has_ended(record)
@@ -66,6 +77,19 @@ def take(matcher: Matcher, call: Call, record: RecordedCall, verdict: Verdict) -
         matcher.take_edited(call, record)
     else:
         matcher.match_by_position(call, among=[record])
+
+
+def _is_only_candidate(past: Past, call: Call, identity: Identity, record: RecordedCall) -> bool:
+    """Whether the run has not skipped a record, and no other one could be that of this call before an edit."""
+    matcher = past.matcher
+    if call.key and record.position[3]:
+        return True
+    others = (other for other in matcher.with_name_of(call) if other.position != record.position)
+    unkeyed = (other for other in others if not other.position[3] and not is_another(other.traits.owner, call.owner))
+    at_same_place = (
+        past.is_between_same_waits(other.position, matcher.identity_of(other), identity) for other in unkeyed
+    )
+    return matcher.keeps_order(record) and not any(at_same_place)
 
 
 def _difference(record: RecordedCall, recorded: Identity | None, call: Call) -> Difference:

@@ -4,7 +4,8 @@ Rules:
     * A step that may be repeated (``idempotent``, ``repeatable``) can contain them. If it is interrupted, its function
       runs again and replays them. Once the step has an outcome, the function does not run again.
     * So can a step whose resolver is `WithSteps`. Its function runs again only if that, or an operator, allows it.
-    * The function is to its step what a handler is to its turn: it has its own context, lanes and replay history.
+    * The function is to its step what a handler is to its turn: it has its own context, lanes, replay history and
+      script. An adapter's step has no script, since it follows its framework's records.
     * Nested calls are in the turn's journal, under names that end with the step's id (`in_step`). So they never match
       anything outside the step, and do not count as unmatched when the step's own result is replayed.
     * The function ends with the turn, since it could record nothing afterwards. The turn's next run calls it again.
@@ -20,6 +21,7 @@ import msgspec
 from participant.agents.context import Context
 from participant.agents.messaging.outgoing import Placement, placement_of
 from participant.agents.messaging.typed import Target, addressed
+from participant.legacy.standing import is_of_earlier_release
 from protocol.envelope import Timer
 from protocol.errors import LocalProtocolError
 from protocol.ids import agent_id
@@ -67,6 +69,7 @@ class InnerContext(Context):
         "before",
         "held",
         "input_scope",
+        "is_programs_own",
         "is_unfinished",
         "outer",
         "permit",
@@ -107,6 +110,8 @@ class InnerContext(Context):
         """Serves ``asyncio.to_thread`` for an async step that has reserved a thread."""
         self.repeats = True
         """False: the step must not be repeated."""
+        self.is_programs_own = False
+        """False: an adapter has made the step."""
         self.is_unfinished = False
         """The function has ended early and may be called again, so its threads and tasks must stop."""
         self.before: EarlierNestedCalls | None = None
@@ -115,6 +120,13 @@ class InnerContext(Context):
     @property
     def cancelled(self) -> bool:
         return self.top.cancelled
+
+    @property
+    def has_script(self) -> bool:
+        top = self.top
+        if not self.is_programs_own or top.run is None or is_of_earlier_release(top.run.history):
+            return False  # no earlier release has given a step a script
+        return top.has_script or top.is_conversation
 
     def fail_turn(self, mistake: str) -> StrictError:
         return self.top.fail_turn(mistake)

@@ -99,6 +99,10 @@ class Fixtures:
         matches = (fixture for group in (self._own, self._module) for fixture in group if fixture.get() is value)
         return None if value is None else next(matches, None)
 
+    def by_name(self) -> dict[str, object]:
+        """The agent's own fixtures."""
+        return {fixture.name: fixture.get() for fixture in self._own}
+
     def name_of(self, value: object) -> str:
         """The name of a fixture, or of one of its attributes. It is "" for any other object."""
         if (fixture := self.find(value)) is not None:

@@ -244,8 +244,20 @@ def step_call(
         # What a replay does if it differs from its record.
         diverged="replay" if settings.diverged == "again" else settings.diverged,
         reruns_if_outdated=settings.diverged == "again",
-        runs_if_different=is_safe_under_any_id and settings.diverged is REFUSE and not declares_intent,
+        runs_if_different=_runs_if_different(function, options, settings, is_safe_under_any_id=is_safe_under_any_id),
     )
+
+
+def _runs_if_different(
+    function: Callable[..., Any], options: StepOptions, settings: _Settings, *, is_safe_under_any_id: bool
+) -> bool:
+    """Return `StepCall.runs_if_different`."""
+    if options.diverged is not REFUSE:
+        return False
+    if settings.repeatable:
+        # An adapter's requests keep their recorded answers, since most prompts have a date or an id.
+        return options.key is BY_PLACE and spec_of(function) is NO_SPEC
+    return is_safe_under_any_id and options.intent is EVERYTHING
 
 
 def divide_keywords(
@@ -315,7 +327,7 @@ def _checked_settings(options: StepOptions, signature: _Signature) -> _Settings:
             f"or 'again' for a repeatable step, got {diverged!r}"
         )
     if repeatable and diverged is REFUSE and options.intent is EVERYTHING:
-        diverged = "replay"  # keep a model's recorded answer, because later steps depend on it
+        diverged = "replay"  # it never parks a turn. `_runs_if_different` says whether it takes another call's record
 
     codec, result = _result_encoding(name, options.codec, signature)
 

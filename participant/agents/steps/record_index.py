@@ -9,7 +9,6 @@ The index decides nothing: `participant.agents.steps.matching` chooses among the
 from __future__ import annotations
 
 from collections import deque
-from functools import cached_property
 from itertools import product
 from typing import TYPE_CHECKING
 
@@ -123,10 +122,6 @@ class RecordIndex:
         """The records with the call's name that may be similar to this identity."""
         return self._all(("similar", str(call.kind), call.name, _template(identity)))
 
-    def with_clue(self, call: Call, clue: bytes) -> Iterator[RecordedCall]:
-        """The records with the call's name that have this clue."""
-        return self._unmatched_in(self._by_clue.get((call.name, clue)))
-
     def keyed_otherwise_in_lane(self, call: Call) -> Iterator[RecordedCall]:
         """The records of the call's name and lane that have a key if it has none, or the reverse. Oldest first."""
         return self._all(("keyed", str(call.kind), call.name, call.lane, not call.key))
@@ -138,16 +133,6 @@ class RecordIndex:
     def disputed(self, call: Call) -> Iterator[RecordedCall]:
         """The records with the call's name about which an operator was asked."""
         return self._all(("disputed", call.name))
-
-    @cached_property
-    def _by_clue(self) -> dict[Hashable, deque[RecordedCall]]:
-        """Built only if a call is not certainly equal to its record."""
-        index: dict[Hashable, deque[RecordedCall]] = {}
-        for position, recorded in sorted(self.unmatched.items()):
-            identity = self._identities[position]
-            for clue in () if identity is None else identity.clues:
-                index.setdefault((position[1], clue), deque()).append(recorded)
-        return index
 
     def _all(self, group: Hashable) -> Iterator[RecordedCall]:
         return self._unmatched_in(self._queues.get(group))

@@ -12,9 +12,9 @@
 6  differs in any other way                                      It has diverged.
 =  ============================================================  ================================================
 
-A script holds an edited call before it gets here. So row 4 serves only nested steps, accepted code, and the first
-replay of an adopted turn. Row 3 exists only for adopted turns (`participant.legacy.adoption`). Row 7 concerns calls
-without a record in their own turn (`participant.agents.replay.before_commit`).
+Row 4 serves only accepted code, the turns of earlier releases, and the requests of adapters. Row 3 exists only for
+adopted turns (`participant.legacy.adoption`). Row 7 concerns calls without a record in their own turn
+(`participant.agents.replay.before_commit`).
 
 `participant.agents.steps.evidence` gathers the evidence for steps, questions, tools and nested runs, and
 `participant.runtime.execution.edits.edited_calls` for calls to other agents.
@@ -57,9 +57,9 @@ class Evidence(msgspec.Struct, kw_only=True):
     difference: Difference | None = None
     """None: no record is left."""
     fits_taken_record: bool = False
-    """It fits a record better than the call that took it (`participant.agents.steps.rivals`)."""
-    keeps_order: bool = False
-    """The run has not skipped the record, and no later one fits better."""
+    """It equals a record that another call has taken, or cannot be told from that call."""
+    is_unambiguous: bool = False
+    """The run has not skipped the record, and no other one with its name lies between the same waits."""
     follows_deploy: bool = False
     is_finished: bool = False
     is_between_same_waits: bool = False
@@ -80,7 +80,7 @@ def judge(evidence: Evidence) -> Verdict:
             return Verdict.EQUAL
         case Difference.VARIABLES:  # row 2
             return Verdict.SIMILAR
-        case Difference.ARGUMENTS if evidence.keeps_order and is_edit(evidence):  # row 4
+        case Difference.ARGUMENTS if evidence.is_unambiguous and is_edit(evidence):  # row 4
             return Verdict.EDITED
         case _:  # row 6
             return Verdict.DIVERGED

@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.answer_types import encode_answer, returned_by, schema_of
 from participant.agents.calls.answers import signal
+from participant.agents.context import Context
 from participant.agents.messaging.message_types import nearest
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.effects.entries import plain_name
+from participant.runtime.execution.replay.run import run_of
+from participant.state.fields import TURN_CONTEXT
 from participant.testing.check.placeholders import placeholder
 from protocol.calls import ANSWER_TYPE, Answer
 from protocol.errors import Unsavable
@@ -32,8 +35,19 @@ _ASSUMPTIONS_MAX: Final = 100
 """For one agent. A loop that polls until it gets a certain result would otherwise never end."""
 
 
+def is_made_of_steps(call: StepCall, function: Callable[..., Any]) -> bool:
+    """Whether this is the function of one of the program's steps, which has made steps in an earlier run."""
+    context = TURN_CONTEXT.get()
+    if function is not call.function or spec_of(function) is not NO_SPEC or not isinstance(context, Context):
+        return False
+    return call.nesting_id in run_of(context).nested.parent_ids
+
+
 class NoSteps:
-    """A hook with which no step acts, and no resolver is called. With `run_nodes`, the nodes of graphs do run."""
+    """A hook with which no step acts, and no resolver is called.
+
+    With `run_nodes`, the nodes of graphs do run, and so do the program's steps that have recorded steps inside.
+    """
 
     def __init__(self, *, run_nodes: bool = False) -> None:
         self._run_nodes = run_nodes
@@ -45,7 +59,7 @@ class NoSteps:
         self, function: Callable[..., Any], call: StepCall, agent: str, _token: str
     ) -> Callable[..., Any]:
         spec = spec_of(function)
-        if spec.only_delegates or (spec.is_node and self._run_nodes):
+        if spec.only_delegates or (self._run_nodes and (spec.is_node or is_made_of_steps(call, function))):
             return function
         self.reached[agent].append(call)
         result = self._results[id(call)] = asyncio.get_running_loop().create_future()

@@ -371,6 +371,8 @@ class Rehearsal:
             why = f"needs the function of the step {plain_name(reached[-1].name)}, which is not called"
             if spec_of(reached[-1].function).is_node:
                 why += ". If your nodes act only through tools and steps, pass --run-nodes"
+            elif host.turn is not None and reached[-1].nesting_id in run_of(host.turn.context).nested.parent_ids:
+                why += ". If it acts only through the steps inside it, pass --run-nodes"
             else:
                 why += " here. It will run after the deploy; to keep it out of open turns, use ctx.patched"
         elif seconds:

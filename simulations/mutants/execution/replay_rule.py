@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.steps import identify, rivals, verdicts
+from participant.agents.steps import identify, verdicts
 from participant.agents.steps.heuristics import forms
 from participant.agents.steps.matching import Matcher
 from participant.agents.steps.verdicts import Evidence, Verdict
@@ -30,12 +30,6 @@ def _misjudged(patcher: Patcher, right: Verdict, wrong: Verdict) -> None:
         return lambda evidence: wrong if judge(evidence) is right else judge(evidence)
 
     patcher.method(verdicts, "judge", mutate)
-
-
-@mutant("unrelated-edit-ties", caught_by="I100", blind=False, workload="payrolls")
-def _any_edit_ties(patcher: Patcher) -> None:
-    """Row 5: an edit elsewhere in a step's module stops a loop."""
-    patcher.method(rivals, "_may_be_reordered", lambda _: lambda recorded, call: recorded.situation != call.situation)
 
 
 @mutant("check-passes-parked-turn", caught_by="I102", blind=False, workload="payrolls", world=setups.NO_SCRIPTS)

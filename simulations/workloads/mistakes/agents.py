@@ -7,8 +7,10 @@ unless `Shop.is_corrected`. The correction is the one that the error recommends.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -17,7 +19,7 @@ from participant import Agent, Backoff, Context, Rejected, Retry, handler, keyed
 from simulations.workloads.mistakes.bank import receipt_of
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Iterator
 
     from simulations.workloads.mistakes.bank import Bank
 
@@ -248,6 +250,33 @@ async def _await_timer(shop: Shop, ctx: Context, order: Order) -> None:
         await timer
 
 
+async def _change_argument(shop: Shop, ctx: Context, order: Order) -> None:
+    async def pay(order: Order, receipts: list[str], *, token: str) -> list[str]:
+        filled = [] if shop.is_corrected else receipts
+        filled.append(await shop.pay(order, token=token))
+        return filled
+
+    receipts: list[str] = []
+    returned = await ctx.step(pay, order, receipts, idempotent=True)
+    shop.notes(order.number).extend(returned if shop.is_corrected else receipts)
+    await _use_unreliable_service(ctx, order)
+
+
+async def _hide_payee(shop: Shop, ctx: Context, order: Order) -> None:
+    async def pay(payee: Iterator[str], *, token: str) -> str:
+        return await shop.bank.pay(next(payee), token)
+
+    # Like a folder of payment orders, the list loses those that are paid.
+    payees = [f"{order.name} fee", order.name]
+    unpaid = [payee for payee in payees if payee not in shop.bank.payments] or [order.name]
+    receipt = ""
+    for payee in payees if shop.is_corrected else unpaid:
+        options: dict[str, Any] = {"intent": payee} if shop.is_corrected else {}
+        receipt = await ctx.step(partial(pay, itertools.repeat(payee)), idempotent=True, **options)
+        await _use_unreliable_service(ctx, order)
+    shop.notes(order.number).append(receipt)
+
+
 async def _use_unreliable_service(ctx: Context, order: Order) -> None:
     """Leave time for a fault, and fail the first attempt of every second order."""
     await asyncio.sleep(0.1)
@@ -284,4 +313,6 @@ RARE_MISTAKES: Final = (
     Mistake("unhandled-timer", _set_unhandled_timer, "@handler"),
     Mistake("send-and-reject", _send_and_reject, "return a reply", finishes_later=True),
     Mistake("awaited-timer", _await_timer, "Remove `await`", finishes_later=True),
+    Mistake("changed-argument", _change_argument, "Return the new value"),
+    Mistake("hidden-payee", _hide_payee, "intent="),
 )

@@ -91,7 +91,8 @@ class Walk:
         return await self._step(node, given, idempotent=True)
 
     async def _model(self, node: Node, given: str) -> object:
-        return await self._step(node._replace(how="method"), f"{given}, prompt {self._run.number}", repeatable=True)
+        prompt = f"{given}, prompt {self._run.number}"
+        return await self._step(node._replace(how="method"), prompt, repeatable=True, diverged="replay")
 
     async def _step(self, node: Node, given: str, what: str = "", **options: Any) -> object:  # noqa: ANN401 - of `ctx.step`
         tool = getattr(self._tools, node.form)

@@ -62,7 +62,11 @@ _PATCH_ADVICE: Final = (
 )
 @click.option("--allow-untried", is_flag=True, help="Exit with 0 even if something could not be checked.")
 @click.option("--allow-cloudpickle", is_flag=True, help="Load pickled state. That runs code from the source.")
-@click.option("--run-nodes", is_flag=True, help="Replay your own LangGraph nodes. What they do directly happens again.")
+@click.option(
+    "--run-nodes",
+    is_flag=True,
+    help="Replay your own LangGraph nodes, and steps that contain steps. What they do directly happens again.",
+)
 @reads_a_store
 @pass_session
 def check(

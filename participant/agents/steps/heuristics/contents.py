@@ -1,8 +1,8 @@
 """Reads the objects that `participant.agents.steps.heuristics.forms` knows only by their class. No I/O.
 
 Such an object is *data* if it defines ``==`` or is a container written in C, cannot be closed, and can be pickled. Data
-counts by its content. Any other object is *unknown*. Its plain attributes are clues to which one it is, but prove
-nothing: a client has some that differ in each process.
+counts by its content. Any other object is *unknown*. Its plain attributes prove nothing, since a client has some
+that differ in each process. Only adopted turns use them (`participant.legacy.value_digests`).
 """
 
 # ruff: noqa: ANN401 - any values of the program

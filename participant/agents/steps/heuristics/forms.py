@@ -8,7 +8,7 @@ Rules:
       Its defaults are those of its ``__init__``, or of its fields if it is a Django model.
     * A *client* counts by its class, because its pool and its counters differ in each process. That is a library's
       object that can be closed, has private attributes or holds a lock, or a library's record that holds a client.
-      If an object of the program's own class holds a lock or a socket, its dicts, sets and credentials do not count.
+      If an object of the program's own class holds a lock or a socket, its credentials do not count.
     * A library's *data*, such as a pandas row, also counts by content (`participant.agents.steps.heuristics.contents`).
     * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
     * A function counts by its name and its bound values.
@@ -41,7 +41,12 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.steps.heuristics.contents import data_content, plain_attributes
-from participant.agents.steps.heuristics.library_types import STEP_CREDENTIALS, content_reader
+from participant.agents.steps.heuristics.library_types import (
+    STEP_CREDENTIALS,
+    content_reader,
+    is_from_framework,
+    is_partly_read,
+)
 from participant.agents.steps.objects import attributes_of, has_only_attributes
 from participant.state.encoding.canonical import field_defaults
 from participant.state.encoding.exact import difference
@@ -63,6 +68,8 @@ BY_CLASS: Final = "(by class)"
 DATA: Final = "(data)"
 CLUES: Final = "(clues)"
 """In the form of a library's object: the part that all releases digest, and what `FormReader.with_contents` adds."""
+TABLES: Final = "(tables)"
+"""In the form of an object with a lock: its dicts and sets, which releases up to 0.8.0 did not digest."""
 
 _TEXT_CHARS_MAX: Final = 100_000
 """A longer string counts by its digest, because searching it for fresh values would block the event loop."""
@@ -228,6 +235,13 @@ class FormReader:
 
     def read_foreign(self, value: Any) -> Form:
         """Return the form of an argument that may be a framework's context. Only the library data in it counts."""
+        unknown_count = len(self.unknown)
+        form = self._foreign(value)
+        if is_from_framework(value):
+            del self.unknown[unknown_count:]
+        return form
+
+    def _foreign(self, value: Any) -> Form:
         if not isinstance(value, dict):
             return None if self._name_of(value) else self.with_contents(value, None)
         return {
@@ -259,6 +273,8 @@ class FormReader:
         if arrays.library_of(cls):
             return self.read(msgspec.msgpack.encode(arrays.written(value)))
         if read_content := content_reader(cls, compare_objects=self._compare_objects):
+            if is_partly_read(value):
+                self.unknown.append(value)
             return self.read(read_content(value))
         return self._object(value, cls)
 
@@ -277,6 +293,7 @@ class FormReader:
         is_model = _is_model(cls)
         outer_count = len(self.partly_hidden)
         client_count = len(self.clients)
+        unknown_count = len(self.unknown)
         defaults: dict[str, bool] = {}
         form = {CLASS: cls.__name__, DEFAULTS: defaults}
         may_hide = is_model
@@ -293,6 +310,7 @@ class FormReader:
         if len(self.clients) > client_count and not self._dumped_only and _is_library(cls, self._package):
             # Such as a framework's model, or the context of its run.
             del self.clients[client_count:]
+            del self.unknown[unknown_count:]
             return self.with_contents(record, self._client(cls, "", ""))
         if self._dumped_only and may_hide:
             self.partly_hidden[outer_count:] = [record]  # it includes the records in its fields
@@ -320,13 +338,29 @@ class FormReader:
             if self._compare_objects:
                 return self.with_contents(value, {**labels, "": self._client(cls, "", "")})
             return self.with_contents(value, self._client(cls, as_text(labels), ""))
-        if holds_handle:
-            # It may be an invoice with a lock, or a client with a cache.
-            attributes = {name: part for name, part in attributes.items() if not _may_be_session_state(name, part)}
         if id(value) in self._objects:
             return f"(object {self._objects[id(value)]})"
         self._objects[id(value)] = len(self._objects)
-        return self._plain_object(cls, attributes)
+        form = self._object_with_handle(cls, attributes) if holds_handle else self._plain_object(cls, attributes)
+        connections = {id(part) for part in attributes.values() if _is_database(type(part))} if self.unknown else set()
+        if not is_library and 0 < len(connections) < len(attributes):
+            # A row is identified by its values, and not by the connection that has loaded it.
+            self.unknown = [unknown for unknown in self.unknown if id(unknown) not in connections]
+        return form
+
+    def _object_with_handle(self, cls: Any, attributes: Mapping[str, object]) -> Form:
+        """It may be an invoice with a lock, or a client with a key that rotates."""
+        public = {name: part for name, part in attributes.items() if not name.endswith(STEP_CREDENTIALS)}
+        tables = {name: part for name, part in public.items() if isinstance(part, (*_MAPPINGS, set))}
+        form = self._plain_object(cls, {name: part for name, part in public.items() if name not in tables})
+        if tables and self._compare_objects and not self._dumped_only:
+            # A reader of their own leaves the other digests as they are stored.
+            reader = FormReader(self._name_of, self._package, compare_objects=True)
+            reader._ancestors = self._ancestors
+            form[TABLES] = {name: reader.read_bound(part) for name, part in tables.items()}
+            self.unknown += reader.unknown
+            self.has_contents = True
+        return form
 
     def _plain_object(self, cls: Any, attributes: Mapping[str, object]) -> Form:
         self.has_records = True
@@ -369,8 +403,20 @@ def without_contents(form: Form, data: list[str]) -> Form:
         data.extend(form[DATA])
     if BY_CLASS in form:
         return form[BY_CLASS]
-    items = {name: without_contents(form[name], data) for name in sorted(form)}  # `data` must not depend on the order
-    return {name: items[name] for name in form}
+    names = [name for name in form if name != TABLES]
+    items = {name: without_contents(form[name], data) for name in sorted(names)}  # `data` must not depend on the order
+    return {name: items[name] for name in names}
+
+
+def tables_in(form: Form) -> list[Form]:
+    """Return the `TABLES` of a form, which `without_contents` drops."""
+    if type(form) is list:
+        return [table for item in form for table in tables_in(item)]
+    if type(form) is not dict:
+        return []
+    data: list[str] = []
+    own = [without_defaults(without_contents(form[TABLES], data)), data] if TABLES in form else []
+    return own + tables_in([form[name] for name in sorted(form)])
 
 
 def without_classes(form: Form) -> Form:
@@ -425,10 +471,6 @@ def _scalars_in(attributes: Mapping[str, object]) -> dict[str, object]:
     return {name: part for name, part in attributes.items() if issubclass(type(part), _SCALARS)}
 
 
-def _may_be_session_state(name: str, part: object) -> bool:
-    return name.endswith(STEP_CREDENTIALS) or isinstance(part, (*_MAPPINGS, set))
-
-
 def ids_of(value: Any) -> str:
     """Describe an object to an operator by its class and its ids. Other attributes may be secret."""
     cls: Any = type(value)
@@ -468,9 +510,12 @@ def _is_handle(cls: Any) -> bool:
 @functools.lru_cache(1024)
 def _marks_client(cls: Any) -> bool:
     """Whether an object that holds an instance is a client. One that holds a database connection may be a row."""
-    is_database = hasattr(cls, "cursor") or hasattr(cls, "fetchone")
     is_data = issubclass(cls, BytesIO | StringIO | tzinfo) or content_reader(cls, compare_objects=False) is not None
-    return _is_handle(cls) and not (is_database or is_data)
+    return _is_handle(cls) and not (_is_database(cls) or is_data)
+
+
+def _is_database(cls: Any) -> bool:
+    return hasattr(cls, "cursor") or hasattr(cls, "fetchone")
 
 
 def _is_value_type(cls: Any) -> bool:
@@ -480,10 +525,20 @@ def _is_value_type(cls: Any) -> bool:
     return is_custom and not any("__call__" in vars(base) for base in cls.__mro__) and not hasattr(cls, "close")
 
 
+def is_own_class(cls: Any) -> bool:
+    """Whether Cleancut itself defines a class."""
+    return str(cls.__module__).partition(".")[0] in _OWN_PACKAGES
+
+
 @functools.lru_cache(1024)
 def _is_library(cls: Any, program: str) -> bool:
-    package = str(cls.__module__).partition(".")[0]
-    if package == program or cls is SimpleNamespace:
+    return cls is not SimpleNamespace and is_library_module(str(cls.__module__), program)
+
+
+def is_library_module(module: str, program: str) -> bool:
+    """Whether a module belongs to Python, to Cleancut or to an installed package other than the `program`."""
+    package = module.partition(".")[0]
+    if package == program:
         return False
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__") or ""
     return package in sys.stdlib_module_names or package in _OWN_PACKAGES or "-packages" in file

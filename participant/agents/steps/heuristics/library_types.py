@@ -63,6 +63,15 @@ def _request(request: Any, body: object) -> object:
     return [request.method, str(request.url), body]
 
 
+def _has_hidden_body(request: Any) -> bool:
+    headers = request.headers
+    if "multipart/" in str(headers.get("content-type")):
+        return True
+    body = getattr(request, "_content", None) or getattr(request, "body", None)
+    has_body = "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
+    return has_body and not isinstance(body, str | bytes)
+
+
 def _row(row: Any) -> object:
     return [item for item in zip(row.keys(), row, strict=True) if item[1] is not None]
 
@@ -77,7 +86,9 @@ class _Readers(msgspec.Struct, frozen=True):
     request_content: Callable[[Any], object] | None = None
     """Like `content`, but the old identities of an adopted turn lack it (`participant.legacy.adoption`)."""
     details: Callable[[Any], dict[str, object]] | None = None
-    """What a nested run compares. For a step, these are only clues."""
+    """What a nested run or a ``repeatable`` step compares."""
+    is_partial: Callable[[Any], bool] | None = None
+    """Whether `request_content` lacks a part of this instance."""
     may_be_data: bool = True
     """False if the library itself puts a nonce into it, such as the boundary of an upload."""
 
@@ -88,13 +99,18 @@ _TYPES: Final = {
     "email.Message": _Readers(request_content=_recipients, details=_mail),
     "httpx.BaseClient": _Readers(details=_http_client),
     "httpx.Headers": _Readers(may_be_data=False),
-    "httpx.Request": _Readers(request_content=lambda request: _request(request, getattr(request, "_content", None))),
+    "httpx.Request": _Readers(
+        request_content=lambda request: _request(request, getattr(request, "_content", None)),
+        is_partial=_has_hidden_body,
+    ),
     "httpx.Response": _Readers(details=_http_response),
     "httpx2.BaseClient": _Readers(details=_http_client),
     "httpx2.Headers": _Readers(may_be_data=False),
     "httpx2.Response": _Readers(details=_http_response),
     "re.Match": _Readers(content=lambda match: [match[0], *match.groups()], details=_match),
-    "requests.PreparedRequest": _Readers(request_content=lambda request: _request(request, request.body)),
+    "requests.PreparedRequest": _Readers(
+        request_content=lambda request: _request(request, request.body), is_partial=_has_hidden_body
+    ),
     "requests.Response": _Readers(details=_http_response),
     "requests.Session": _Readers(details=_http_client),
     "sqlite3.Row": _Readers(content=_row),
@@ -102,12 +118,52 @@ _TYPES: Final = {
     "xml.Element": _Readers(details=_xml),
 }
 """By the package and the name of a base class."""
+_COORDINATORS: Final = frozenset(
+    {
+        *("_thread.lock", "_thread.RLock", "_contextvars.Context", "_contextvars.ContextVar"),
+        *("threading.Barrier", "threading.Condition", "threading.Event", "threading.Semaphore", "threading._RLock"),
+        *("asyncio.Barrier", "asyncio.Condition", "asyncio.Event", "asyncio.Lock", "asyncio.Semaphore"),
+        *("asyncio.AbstractEventLoop", "asyncio.TaskGroup", "asyncio.Timeout", "concurrent.Executor"),
+        *("anyio.CapacityLimiter", "anyio.Condition", "anyio.Event", "anyio.Lock", "anyio.Semaphore"),
+        *("logging.Logger", "logging.LoggerAdapter", "sqlalchemy.InstanceState"),
+        *("agents.RunContextWrapper", "langgraph.Runtime", "langgraph.ToolRuntime", "pydantic_ai.RunContext"),
+    }
+)
+"""The base classes whose instances say nothing about whom a call concerns."""
+_FRAMEWORKS: Final = (
+    *("agents", "agno", "autogen", "autogen_core", "claude_agent_sdk", "crewai", "fastmcp", "google.adk", "haystack"),
+    *("langchain", "langchain_core", "langgraph", "llama_index", "mcp", "pydantic_ai", "semantic_kernel"),
+    *("smolagents", "strands", "workflows"),
+)
+"""The packages that pass their own objects to a tool."""
+
+
+def _base_names(cls: Any) -> list[str]:
+    return [f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in cls.__mro__]
 
 
 @lru_cache(1024)
 def _readers_of(cls: Any) -> _Readers:
-    names = (f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
-    return next((_TYPES[name] for name in names if name in _TYPES), _Readers())
+    return next((_TYPES[name] for name in _base_names(cls) if name in _TYPES), _Readers())
+
+
+@lru_cache(1024)
+def only_coordinates(cls: Any) -> bool:
+    """Whether an instance is a lock, a logger or the like, which cannot name a payee."""
+    return not _COORDINATORS.isdisjoint(_base_names(cls))
+
+
+def is_from_framework(argument: object) -> bool:
+    """Whether an agent framework has supplied this argument of a tool, or a value in it."""
+    parts = argument.values() if isinstance(argument, dict) else [argument]
+    return any(f"{type(part).__module__}.".startswith(f"{package}.") for part in parts for package in _FRAMEWORKS)
+
+
+def is_partly_read(value: object) -> bool:
+    """Whether the content of a request lacks its body, as that of an upload does."""
+    cls: Any = type(value)
+    is_partial = _readers_of(cls).is_partial
+    return is_partial is not None and is_partial(value)
 
 
 def content_reader(cls: Any, *, compare_objects: bool) -> Callable[[Any], object] | None:

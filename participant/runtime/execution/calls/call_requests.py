@@ -198,6 +198,8 @@ class CallRequests:
         if (workflow := run.top.workflow) is not None and call.is_new(request_id):
             await workflow.guard.before_new(f"call {request.target}", operation)
         if call.is_new(request_id):
+            if run.exact is not None and run.exact.script is not None and run.exact.script.seeks_answers:
+                await run.exact.before(f"call {request.target}", operation)
             await self._replacements.before_call(run, operation, f"a call of {request.target} with {request.type}")
         return request
 

@@ -67,7 +67,7 @@ class OutgoingCall:
         """See `CallNote.ends_with_wait`."""
         if run.records.top.is_workflow:
             versioned = replace(self.identity, situation=b"%d" % run.records.code_version)
-            self.identity = in_workflow(run.context, run.records, versioned, message, len(self.body))
+            self.identity = in_workflow(run.context, run.records, versioned)
         self.is_sent = False
         """Whether the journal has its entry."""
 
@@ -140,7 +140,7 @@ class OutgoingCall:
                 (CALL, "", 0, request_id), decode_identity(record.identity), self.identity
             ),
         )
-        return record.target != self.request.target or not is_edit(evidence)
+        return record.target != self.request.target or not (records.tolerates_edits and is_edit(evidence))
 
     def record(self, request_id: bytes) -> None:
         """Add the request to the replay history, before that is persisted and the request is sent."""
@@ -167,7 +167,7 @@ class OutgoingCall:
     def _is_edit_of(self, request_id: bytes) -> bool:
         """Whether a deploy has only edited a workflow's recorded call."""
         records = self._run.records
-        if self.identity.place is None or self._run.sequencer.history is None:
+        if self.identity.place is None or self._run.sequencer.history is None or not records.tolerates_edits:
             return False
         record = records.history.requests.get(request_id)
         if record is not None:
@@ -185,14 +185,14 @@ class OutgoingCall:
         return verdict is Verdict.EDITED
 
     def _refuse_if_record_is_taken(self) -> None:
-        """Raise if an edited call has taken a record that fits this new call better."""
+        """Raise if an edited call has taken a record that may be this new call's."""
         edits = self._run.records.call_edits
         if edits is not None and edits.examine(self.request, self.identity, None) is Verdict.CONTESTED:
             # The handler holds a wrong reply, so it must not continue even if it catches the error.
             error = self._run.calls.broken = LocalProtocolError(
                 f"agent {self._run.context.self_id}: the call of {self.request.target} {CALL_DIVERGED} this "
-                f"{self.request.name}, and a call that a deploy has added or moved took its reply. Put the edit under "
-                "ctx.patched"
+                f"{self.request.name}, and a call that a deploy has added or moved may have taken its reply. Put the "
+                "edit under ctx.patched"
             )
             raise error
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps import verdicts
 from participant.agents.steps.identity import decode_identity
-from participant.agents.steps.rivals import Rivals, shared_clues
 from participant.agents.steps.verdicts import Evidence, Verdict, difference_of
 from protocol.calls import CALL
 
@@ -19,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.calls.journal import Request, RequestIds
-    from participant.agents.steps.identity import Identity
+    from participant.agents.steps.identity import Identity, Place
     from protocol.epochs.journal import Position
 
 _LOOK_AHEAD: Final = 64
@@ -29,10 +28,13 @@ _LOOK_AHEAD: Final = 64
 class CallEdits:
     """Assesses the changed calls of one run."""
 
-    def __init__(self, ids: RequestIds, is_between_same_waits: Callable[[Position, Identity, Identity], bool]) -> None:
+    def __init__(
+        self, ids: RequestIds, is_between_same_waits: Callable[[Position, Identity | None, Identity], bool]
+    ) -> None:
         self._ids = ids
         self._is_between_same_waits = is_between_same_waits
-        self._rivals = Rivals()
+        self._places: set[tuple[str, str, Place | None]] = set()
+        """The target, name and place of each call that has taken a record."""
         self._taken: set[Request] = set()
         self._series: defaultdict[tuple[str, str], list[bytes]] = defaultdict(list)
         """The recorded calls by target and name, in order."""
@@ -53,13 +55,13 @@ class CallEdits:
         """Return the verdict on a call that equals no unused record. With `Verdict.EDITED`, it has taken this one."""
         has_same_target = record_id is not None and self._ids.unclaimed[record_id].target == request.target
         recorded = self._identity(record_id) if record_id and has_same_target else None
-        fits_better = self._rivals.better_fit(request[:2], identity, recorded) is not None
-        evidence = Evidence(fits_taken_record=fits_better or request in self._taken)
+        place = request.target, request.name, identity.place
+        evidence = Evidence(fits_taken_record=place in self._places or request in self._taken)
         if record_id is None or recorded is None:
             return verdicts.judge(evidence)
         position = CALL, "", 0, record_id
         evidence.difference = difference_of(recorded, identity)
-        evidence.keeps_order = self._keeps_order(record_id, identity)
+        evidence.is_unambiguous = self._is_only_candidate(record_id, identity)
         evidence.is_declared = is_declared
         evidence.follows_deploy = follows_deploy
         evidence.is_finished = True
@@ -67,19 +69,18 @@ class CallEdits:
         verdict = verdicts.judge(evidence)
         if verdict is Verdict.EDITED:
             self._taken.add(self._ids.unclaimed[record_id])
-            self._rivals.note(request[:2], position, recorded, identity)
+            self._places.add(place)
         return verdict
 
     def _identity(self, request_id: bytes) -> Identity | None:
         return decode_identity(self._ids.identities[request_id])
 
-    def _keeps_order(self, record_id: bytes, identity: Identity) -> bool:
+    def _is_only_candidate(self, record_id: bytes, identity: Identity) -> bool:
         request, lane = self._ids.recorded[record_id]
-        shared = shared_clues(self._identity(record_id), identity)
         start = self._index[record_id] + 1
         for later in self._series[request[:2]][start : start + _LOOK_AHEAD]:
             if later in self._ids.unclaimed:
-                if shared_clues(self._identity(later), identity) > shared:
+                if self._is_between_same_waits((CALL, "", 0, later), self._identity(later), identity):
                     return False
             elif self._ids.recorded[later][1] == lane:
                 return False  # the run has skipped this record

@@ -1,8 +1,8 @@
 """Reports a handler's requests to its script, and holds the turn if the machine says so.
 
-`participant.agents.replay.script` has the rules. Steps inside a step have no script, and neither has an adapter's chat,
-or an undo command, whose code is Cleancut's own. Nor has a turn whose message has changed, because its batch has lost
-records.
+`participant.agents.replay.script` has the rules. A step that contains steps has a script of its own, whose hold stops
+the whole turn. An adapter's chat or step has none, and neither has an undo command, whose code is Cleancut's own. Nor
+has a turn whose message has changed, because its batch has lost records.
 """
 
 from __future__ import annotations
@@ -17,8 +17,10 @@ from participant.agents.replay.binding import Sort
 from participant.agents.replay.events import Accepted, Halt, Proceeding, Requested
 from participant.agents.replay.lines import Line
 from participant.agents.replay.script import Departure, Script, step_name
+from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import AskCall, StepCall
 from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.effects.entries import plain_name
 from protocol import checks
 
 if TYPE_CHECKING:
@@ -38,7 +40,7 @@ _UNITS: Final = (("d", 86_400), ("h", 3_600), ("min", 60))
 
 
 class ExactReplay:
-    """The script of one run of a handler."""
+    """The script of one run of a handler or of a step's function."""
 
     def __init__(self, run: HandlerRun) -> None:
         self._run = run
@@ -55,7 +57,7 @@ class ExactReplay:
         run = self._run
         context = run.context
         # A workflow commits only before its function starts, and after it has ended.
-        is_restarted = bool(context.commit_count) and not (context.is_workflow or run.follows_commit)
+        is_restarted = bool(context.commit_count) and not (context.is_workflow or context.within or run.follows_commit)
         self.script = Script(run.unreached, is_restarted=is_restarted)
         return self.script
 
@@ -119,11 +121,19 @@ class ExactReplay:
                 operation.is_early = True  # the records may have loaded only now
                 await self.request_after_expiry(line, operation)
                 operation.is_early = False
-            if self.script.must_wait(line):
+            if self.script.must_wait(line) and (not self.script.seeks_answers or await self._is_new_step(operation)):
                 await self.before(f"continue with {line.name}", operation)
             return await work()
 
         return after_replay
+
+    async def _is_new_step(self, operation: Operation) -> bool:
+        context = self._run.context
+        assert context.host.steps is not None, "the turn has records"
+        call = operation.call
+        if not isinstance(call, StepCall) or self._run.records.was_started(call.position):
+            return False
+        return not await context.host.steps.has_begun(context, call.position)  # with a key, in any turn
 
     def is_early(self, line: Line) -> bool:
         """Whether a faster replay has made this request before a timeout that its first run saw first."""
@@ -174,7 +184,9 @@ class ExactReplay:
             return
         for effect in sequencer.report(event):
             assert isinstance(effect, Halt), "these events have no other effect"
-            if self.script is not None and self.script.is_lenient:
+            if self._run.step is not None and self._run.step.predates_cancellation:
+                sequencer.report(Accepted(effect.departure.wanted))  # the function is cleaning up
+            elif self.script is not None and self.script.is_lenient:
                 self._warn_of_departure(effect.departure.recorded)
                 sequencer.report(Accepted(effect.departure.wanted))
             elif not self._leave_if_accepted(effect.departure.wanted):
@@ -204,16 +216,23 @@ class ExactReplay:
     def _hold(self, problem: str) -> None:
         self._is_held = True
         run = self._run
-        context = run.context
+        context = top_of(run.context)
         # To ``ctx.patched``, a call that this run has only wanted would look like a line that old code has passed.
         earlier = run.records.matcher.earlier
         run.history.forget_calls(lambda call: call.position not in earlier and not call.traits.repeatable)
         assert context.host.caller is not None, "turns have a scheduler"
         holds = cast("Exchanges", context.host.caller.exchanges()).holds
-        problem = f"its open turn {problem}, or deploy the earlier code"
+        subject = "its open turn" if run.step is None else f"step {plain_name(run.step.name)} of its open turn"
+        problem = f"{subject} {problem}, or deploy the earlier code"
         if self.script is not None and not self.script.is_edited:
             problem += ". If nothing was edited, take ids and times from ctx.uuid() and ctx.now()"
         problem = checks.EXACT_REPLAY.describe(problem)
+        while run.context.within:
+            # The enclosing functions must not react either, for example with a fallback.
+            run.history.drop_new_lines()
+            run.history.parked()
+            run.postpone()
+            run = run.outer
         holds.stop_replay(context, problem, is_edit=True)
 
     def _explain(self, departure: Departure, wanted: str) -> str:

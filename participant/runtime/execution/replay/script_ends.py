@@ -1,13 +1,16 @@
-"""Keeps an agent's turn from ending before it has reached its script.
+"""Keeps an agent's turn, or a step that contains steps, from ending before it has reached its script.
 
 Edited code may make no request at all, and then has no run that could notice what it omits.
 """
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from typing import TYPE_CHECKING
 
+from participant.agents.calls.errors import Rejected
+from participant.agents.steps.rules import StepFailed
 from participant.runtime.execution.replay.exact import is_final
 from participant.runtime.execution.replay.run import run_of
 
@@ -15,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from participant.agents.context import Context
+    from participant.agents.steps.nested import InnerContext
 
 
 async def finish_script(context: Context, handler: Awaitable[object]) -> None:
@@ -49,6 +53,24 @@ def require_script(context: Context) -> None:
     if _may_have_script(context) and (run := run_of(context)).exact is not None:
         run.history_or_postpone()
         run.exact.require_all("end")
+
+
+def is_held_at_end(context: InnerContext, error: BaseException | None) -> bool:
+    """Hold the turn if a step's function gives its outcome before it has reached its lines. Return whether it is."""
+    if context.closed or not context.has_script:
+        return False
+    if context.run is not None and context.run.postponed:
+        return True  # the function may have swallowed its hold
+    if error is not None and not isinstance(error, StepFailed | Rejected):
+        return False
+    try:
+        run = run_of(context.use())
+        run.history_or_postpone()
+        if run.exact is not None:
+            run.exact.require_all("end")
+    except asyncio.CancelledError:
+        return True
+    return False
 
 
 def _may_have_script(context: Context) -> bool:

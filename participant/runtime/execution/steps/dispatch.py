@@ -25,6 +25,7 @@ from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.replay.binding import Moment
 from participant.agents.replay.events import PersonAsked
 from participant.agents.steps.binding import binding_error
+from participant.agents.steps.changed_arguments import refuse_lost_argument
 from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
@@ -62,6 +63,7 @@ from participant.effects.entries import (
 )
 from participant.effects.ledger import Claimed, Known
 from participant.legacy.digests import legacy_encoding
+from participant.runtime.execution.replay.identities import refuse_uncomparable
 from participant.runtime.execution.replay.operation import Operation
 from participant.runtime.execution.replay.patches import was_asked_without_patch
 from participant.runtime.execution.replay.run import HandlerRun, run_of
@@ -72,7 +74,7 @@ from participant.runtime.execution.steps.parking_delay import is_settled_meanwhi
 from participant.runtime.execution.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
-from protocol.epochs.journal import CHANGED_STATE, LOST_ENUM
+from protocol.epochs.journal import CHANGED_ARGUMENT, CHANGED_STATE, LOST_ENUM
 from protocol.errors import LimitExceeded
 from protocol.limits import SPLIT_THE_TURN, TURN_RESULTS_BYTES_MAX
 
@@ -150,6 +152,8 @@ class Dispatcher:
     ) -> Any:  # noqa: ANN401 - the call's own type
         """Execute or replay a step or question, and return its result or raise its error."""
         context.check_open()
+        if call.identity is not None and call.identity.has_unknowns:
+            refuse_uncomparable(context, call)
         host = context.host
         state = _CallState(host, context, calls, run, operation, call)
 
@@ -884,6 +888,8 @@ class Dispatcher:
         if outcome.reason and isinstance(call, StepCall):
             if CHANGED_STATE in outcome.notes:
                 refuse_lost_change(state.context, call, outcome.notes)
+            if CHANGED_ARGUMENT in outcome.notes:
+                refuse_lost_argument(state.context, call, outcome.notes)
             if LOST_ENUM in outcome.notes:
                 refuse_lost_enum(state.context, call, outcome.notes)
         result = outcome_of(outcome, call.result, host.id)

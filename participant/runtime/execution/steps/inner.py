@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING, Any, Self
 from participant.agents.replay.earlier import LAST_CALL, read_earlier
 from participant.agents.steps.interrupted import claim_permits_resuming, is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
-from participant.agents.steps.spec import spec_of
+from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import Kind, State, step_around
 from participant.runtime.execution.replay.run import is_busy, run_of
+from participant.runtime.execution.replay.script_ends import is_held_at_end
 from participant.runtime.execution.steps.skipped_questions import note_skipped_inside
 from protocol.calls import CALL
 from protocol.epochs.journal import note_in
@@ -50,6 +51,8 @@ class InnerSteps:
     ) -> None:
         self.context = InnerContext(outer, call.name, call.nesting_id, self._begin)
         self.context.repeats = call.idempotent
+        spec = spec_of(call.function)
+        self.context.is_programs_own = spec is NO_SPEC or spec.wrapped_call is not None
         nested = run_of(self.context.top).nested
         if call.nesting_id in nested.parent_ids:
             self.context.before = nested.summary_for(call.nesting_id)
@@ -71,6 +74,8 @@ class InnerSteps:
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """End the context. Parking and interruption propagate even if the function has swallowed them."""
         context = self.context
+        if (self.used or context.before is not None) and not self._interrupted:
+            self._interrupted = is_held_at_end(context, error)
         calls = self.context.calls
         if error is not None and self.used and (self._call.only_runs_agents or not isinstance(error, Exception)):
             context.is_unfinished = True

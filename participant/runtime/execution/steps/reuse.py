@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.hosting.host import files_of
+from participant.agents.steps.spec import spec_of
 from participant.agents.steps.table import Reuse
 from participant.effects.entries import State, plain_name
+from protocol import checks
 from protocol.epochs.journal import GIVEN, REUSED, WROTE, note_in
 
 if TYPE_CHECKING:
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.running import RunningSteps
     from protocol.undo.records import Effect
 
-log = logging.getLogger("cleancut.participant.steps")
+_OTHER_FILES: Final = checks.CHANGED_FILES.describe(
+    "the files that it may have read have changed since. If it is safe to repeat, declare it repeatable"
+)
 
 
 async def take_undone(
@@ -51,15 +54,7 @@ async def take_undone(
     if context.host.files is not None:
         inputs = inputs or files_of(context).unrecorded_inputs.get(old.token, "")
         if await files_of(context).manager.steps.is_stale(call, inputs):
-            if files and not call.harmless:
-                # A build that saves its output cannot be told from a payment that prints its receipt.
-                log.warning(
-                    "agent %s: step %s runs again after an undo, because files that it may have read have changed. "
-                    "If it pays, give it @cleancut.once or key=",
-                    context.host.id,
-                    plain_name(call.name),
-                )
-            return Reuse()
+            return Reuse() if _may_run_again(context, call) else Reuse(doubt=_OTHER_FILES)
     if result is None:
         return Reuse(doubt="its result is not recorded")
     if not certainly_equal:
@@ -72,3 +67,11 @@ async def take_undone(
             return Reuse(doubt="the files that it may have written have changed since, or cannot be restored")
         notes += f"\n{call.files}"
     return Reuse(result=result, notes=notes)
+
+
+def _may_run_again(context: Context, call: StepCall) -> bool:
+    """Only a declaration tells a build that saves its output from a payment that reads an invoice."""
+    if call.harmless or spec_of(call.function).no_files:
+        return True
+    mistake = f"step {plain_name(call.name)} of {context.self_id} runs again after an undo, for other files"
+    return context.waives(checks.CHANGED_FILES, mistake)

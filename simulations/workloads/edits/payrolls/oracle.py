@@ -93,20 +93,18 @@ class Payroll:
         plan = self.plan
         spelling = SPELLINGS[plan.spelling]
         has_other_release = bool(self.releases_seen - {release})
-        has_other_code = has_other_release and plan.changes_code
         if self.unread_notes:
             return True
         if spelling.extra == "noise":
             return True  # a bound value differs in each run
-        if spelling.payee == "hidden":
-            return has_other_code  # row 5: its calls cannot be told apart
         if not has_other_release:
             return False
         if plan.edit == "swap":
             return self.was_swapped_midway or bool(spelling.extra)  # row 1 needs an equal record for each call
         if plan.edit in ARGUMENT_EDITS:
-            lacks_finished_record = self.was_interrupted and plan.spelling == "argument"
-            return lacks_finished_record or plan.spelling == "refuse"  # row 4 does not apply
+            is_ambiguous = any(wait in {"", "failure"} for wait in plan.waits)  # two payments between the same waits
+            lacks_record = (self.was_interrupted or is_ambiguous) and plan.spelling == "argument"
+            return lacks_record or plan.spelling == "refuse"  # row 4 does not apply
         if plan.edit == "patch":
             return self.needs_release_1 and release == 0
         return plan.edit == "drop"
@@ -196,7 +194,7 @@ class Payroll:
             return
         # The check runs no step and ends no wait. So it misses a later call that exposes a guess or an ambiguity.
         spelling = SPELLINGS[self.plan.spelling]
-        may_stop_later = self.plan.edit in LIST_EDITS or spelling.payee == "hidden" or spelling.extra == "noise"
+        may_stop_later = self.plan.edit in {*LIST_EDITS, *ARGUMENT_EDITS} or spelling.extra == "noise"
         if self.furthest < self.prediction.payments or not may_stop_later:
             self._report(f"`cleancut check` has passed it, but it stops: {reason}", CHECK_INVARIANT)
 

@@ -13,9 +13,8 @@ if TYPE_CHECKING:
 class Spelling(msgspec.Struct, frozen=True):
     """What the runtime can see of a payment. `simulations.workloads.edits.payrolls.spellings` has the code."""
 
-    payee: Literal["argument", "intent", "bound", "clue", "hidden"]
-    """Where the payee is. ``bound`` is a comparable value in ``self`` or a closure. The last two are in an object that
-    cannot be compared, which has the payee as a string attribute, or shows nothing."""
+    payee: Literal["argument", "intent", "bound"]
+    """Where the payee is. ``bound`` is a comparable value in ``self`` or a closure."""
     extra: Literal["", "clock", "client", "noise"] = ""
     """A bound value that differs in each run. ``noise`` is a random string, such as a rotated key."""
 
@@ -33,8 +32,8 @@ SPELLINGS: Final = {
     "xml": Spelling("bound"),
     "xml-once": Spelling("bound"),
     "address": Spelling("bound"),
-    "request": Spelling("clue"),
-    "iterator": Spelling("hidden"),
+    "request": Spelling("intent"),
+    "iterator": Spelling("intent"),
 }
 LIST_EDITS: Final = ("swap", "drop")
 """Release 1 swaps the first two payees, or lacks the first. The list is in the code, or is read from outside."""
@@ -87,8 +86,7 @@ def generate_plan(random: Prng) -> Plan:
     while True:
         plan = _any_plan(random)
         if plan.edit == "none" and not plan.changes_code and plan.spelling in {"iterator", "address", "closure"}:
-            # Only calls that cannot be told apart are sensitive to this edit.
-            return msgspec.structs.replace(plan, edit=UNRELATED_EDIT, spelling="iterator")
+            return msgspec.structs.replace(plan, edit=UNRELATED_EDIT)
         if _is_decidable(plan):
             return plan
 
@@ -115,13 +113,5 @@ def _any_plan(random: Prng) -> Plan:
 
 def _is_decidable(plan: Plan) -> bool:
     """Exclude a changed list that shows the runtime the same facts as a program that must continue."""
-    payee = SPELLINGS[plan.spelling].payee
-    if plan.edit not in LIST_EDITS:
-        return True
-    if payee == "hidden":
-        return False  # it looks like a new client
-    if plan.edit == "swap":
-        return True
     # No later call claims the record of a dropped payee, so nothing exposes a wrong guess.
-    looks_like_new_client = payee == "clue"
-    return not (looks_like_new_client or plan.accepts_other_arguments)
+    return not (plan.edit == "drop" and plan.accepts_other_arguments)

@@ -16,6 +16,7 @@ from urllib.request import Request
 from xml.etree.ElementTree import Element
 
 from participant import DidNotHappen
+from simulations.workloads.edits.payrolls.plans import SPELLINGS
 
 if TYPE_CHECKING:
     from participant import Context
@@ -79,6 +80,8 @@ async def pay(ctx: Context, payee: str, release: int) -> str | None:
             async def settle(*, token: str) -> str:
                 return await _transfer(_payee_in(record), token, extra)
 
+            if SPELLINGS[spelling].payee == "intent":  # its record cannot be compared
+                return await ctx.step(settle, resolve=_find, intent=payee)
             return await ctx.step(settle, resolve=_find)
 
 

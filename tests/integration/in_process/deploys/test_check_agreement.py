@@ -114,11 +114,11 @@ class Shop:
     def running(self):
         return Participant(hosts=[self.app.order, self.app.Stock], folder=self._root / "data")
 
-    async def check(self, edits):
+    async def check(self, edits, run_nodes=False):
         """Return the findings for the edited program, by level."""
         self.load(edits)
         copy = shutil.copytree(self._root / "data", self._root / "copy")
-        options = {"allow_unclaimed": False, "allow_cloudpickle": False, "seconds": 30, "run_nodes": False}
+        options = {"allow_unclaimed": False, "allow_cloudpickle": False, "seconds": 30, "run_nodes": run_nodes}
         check = Check([self.app.order, self.app.Stock], effects=None, **options)
         report = await asyncio.to_thread(check.of_copy, copy, read_last_program(copy))
         return {finding.level: finding.text for finding in report.findings}
@@ -254,3 +254,40 @@ async def test_check_does_not_blame_the_code_if_a_dead_letter_conflicts_with_lat
     (finding,) = report.findings
     assert finding.level == "warning"
     assert "would wait for a decision" in finding.text
+
+
+NESTED = {
+    "@workflow(": """async def settle(ctx, cents):
+    await ctx.step(pay, cents, intent=cents)
+    await ctx.ask("Has it arrived?")
+
+@workflow(""",
+    "ctx.step(pay, cents, intent=cents)\n    assert cents > 0\n    await ctx.receive(Say)": (
+        "ctx.step(settle, ctx, cents, idempotent=True, intent=cents)"
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    ("edits", "run_nodes", "levels", "words"),
+    [
+        ({}, True, [], ""),
+        (MORE_CENTS, True, ["problem"], "step settle"),
+        (MORE_CENTS, False, ["untried"], "--run-nodes"),
+    ],
+    ids=["unchanged", "other payment", "function not called"],
+)
+async def test_check_predicts_a_hold_inside_a_step(shop, edits, run_nodes, levels, words):
+    shop.load(NESTED)
+    async with shop.running() as team:
+        await team.client.start(shop.app.order, "1", 5)
+        await team.ingest("order/1", shop.app.Paid(5))
+        await until(team.questions)
+        (question,) = team.questions()
+    findings = await shop.check(NESTED | edits, run_nodes)
+    assert list(findings) == levels, findings
+    assert all(words in finding for finding in findings.values())
+    async with shop.running() as team:
+        if not edits:
+            await team.answer(question.token, "yes")
+        assert await shop.ships(team) == (not edits)

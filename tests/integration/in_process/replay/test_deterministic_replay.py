@@ -366,12 +366,12 @@ async def test_step_reached_earlier_in_replay_waits_for_the_event_that_cancelled
     placed = []
     at_last = Matcher.match_by_position
 
-    def note(self, call):
+    def note(self, call, **options):
         placed.append((call.name, len(World.seen)))
-        return at_last(self, call)
+        return at_last(self, call, **options)
 
     async def rival(ctx, scope):
-        await ctx.step(str, len(World.seen), name="think", repeatable=True)
+        await ctx.step(str, len(World.seen), name="think", repeatable=True, diverged="replay")
         scope.cancel()
 
     async def body(_agent, ctx, _go):
@@ -1094,8 +1094,8 @@ async def test_a_restart_from_the_log_never_lists_a_question_that_was_answered_b
 
 
 @pytest.mark.parametrize("how", HOW)
-@pytest.mark.parametrize(("options", "stands"), [({}, True), ({"diverged": "refuse"}, False)])
-async def test_a_repeatable_step_with_a_new_prompt_gives_its_recorded_result(tmp_path, how, options, stands):
+@pytest.mark.parametrize(("options", "stands"), [({"diverged": "replay"}, True), ({"diverged": "refuse"}, False)])
+async def test_a_repeatable_step_with_a_new_prompt_may_keep_its_recorded_result(tmp_path, how, options, stands):
     prompt = ["be brief"]
 
     async def body(_agent, ctx, _go):
@@ -1117,7 +1117,7 @@ async def test_a_model_with_a_new_prompt_wins_its_race_again(tmp_path, how):
     prompt = ["be brief"]
 
     async def body(_agent, ctx, _go):
-        model = asyncio.ensure_future(ctx.step(pay, prompt[0], repeatable=True))
+        model = asyncio.ensure_future(ctx.step(pay, prompt[0], repeatable=True, diverged="replay"))
         pause = asyncio.ensure_future(asyncio.sleep(0.01 if World.seen else 30))
         done, _ = await asyncio.wait([model, pause], return_when=asyncio.FIRST_COMPLETED)
         World.seen.append(done == {model})

@@ -51,7 +51,6 @@ VALUES = {
     "match": lambda database, cents: re.search(r"\d+", f"pay {cents}"),
     "mail": mail,
     "httpx": lambda database, cents: httpx.Request("POST", "http://127.0.0.1/", json=cents),
-    "upload": lambda database, cents: httpx.Request("POST", f"http://127.0.0.1/{cents}", files={"a": b"b"}),
     "requests": prepared_request,
 }
 
@@ -90,9 +89,9 @@ async def test_a_request_of_an_adopted_turn_may_have_a_nonce(tmp_path):
         assert await turn.result() == {"6": 1}
 
 
-async def test_an_upload_may_have_a_random_boundary(tmp_path):
-    body = paying(VALUES["upload"], 5)
-    async with redeployed(tmp_path, body, body) as turn:
+async def test_an_upload_of_an_adopted_turn_may_have_a_random_boundary(tmp_path):
+    body = paying(lambda database, cents: httpx.Request("POST", f"http://127.0.0.1/{cents}", files={"a": b"b"}), 5)
+    async with redeployed(tmp_path, body, body, begun_by=as_earlier_release) as turn:
         assert await turn.result() == {"5": 1}
 
 

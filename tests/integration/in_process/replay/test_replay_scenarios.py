@@ -113,6 +113,7 @@ def vocabulary(ctx):
         "clock": time.time,
         "xml": lambda to: ElementTree.Element("invoice", to=to),
         "response": lambda to: httpx.Response(200, text=to),
+        "lock": asyncio.Lock,
         "opaque": object,
     }
 

@@ -1,4 +1,4 @@
-"""After an undo, the files are part of the input of a step that was given the workspace."""
+"""After an undo, a side effect that was given the workspace is in doubt if the files differ."""
 
 import asyncio
 import subprocess
@@ -8,7 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from cleancut import Agent, CallFailed, Context, DeadLetter, Say, current, current_workspace, handler, workspace
+from cleancut import (
+    Agent,
+    CallFailed,
+    Context,
+    DeadLetter,
+    DidNotHappen,
+    Say,
+    current,
+    current_workspace,
+    handler,
+    workspace,
+)
 from cleancut.adapters import once, tool_step
 from cleancut.testing import Cluster
 from tests.support.folders import shell
@@ -16,6 +27,7 @@ from tests.support.waiting import until
 
 ANN = "builder/ann"
 CALLS = []
+IN_DOUBT = "in doubt"
 
 
 @pytest.fixture(autouse=True)
@@ -154,7 +166,7 @@ GIVEN = {
     "command": lambda ctx, files: ctx.step(run, "cd project && true"),
     "read": lambda ctx, files: ctx.step(read, "project/code"),
     "nested": lambda ctx, files: ctx.step(nested, repeatable=True),
-    "tool": lambda ctx, files: tool_step("test", "id", {}, tool, cut_off="tell"),
+    "tool": lambda ctx, files: tool_step("test", "id", {}, tool),
     "nested-in-tool": lambda ctx, files: tool_step("test", "id", {}, nested),
 }
 PAYMENTS = {
@@ -171,6 +183,7 @@ PAYMENTS = {
     "once": lambda ctx, files: once(tool)(),
 }
 OTHERS = {
+    "repeatable": lambda ctx, files: ctx.step(count, files.path, repeatable=True),
     "save-and-mail": lambda ctx, files: ctx.step(save_and_run, files.path, "."),
     "save-and-build": lambda ctx, files: ctx.step(save_and_run, files.path, "project"),
     "save": lambda ctx, files: ctx.step(save, files.path, "receipt"),
@@ -216,14 +229,39 @@ def start(kind=Builder):
     return Cluster(hosts=[kind], local="local", durability="turn")
 
 
+async def result_of(team, text):
+    """Return the reply. If its step is in doubt, let it run again, and return `IN_DOUBT`."""
+    participant = team.participant_of(ANN)
+    calls_before = len(CALLS)
+    reply = asyncio.ensure_future(team.call(ANN, Say(text), timeout=20))
+    await until(lambda: reply.done() or participant.parked)
+    if reply.done():
+        return reply.result()
+    assert "[check: changed-files]" in participant.parked[0].reason
+    assert len(CALLS) == calls_before
+    while not reply.done():  # a tool and the step inside it each need a decision
+        token = participant.parked[0].token
+        await participant.settle(token, DidNotHappen())
+        await until(lambda token=token: reply.done() or any(turn.token != token for turn in participant.parked))
+    assert await reply == calls_before + 1
+    return IN_DOUBT
+
+
+async def test_a_repeatable_step_runs_again_for_other_files():
+    async with start() as team:
+        await team.call(ANN, Say("repeatable good"))
+        await team.undo(ANN)
+        assert await result_of(team, "repeatable broken") == 2
+
+
 @pytest.mark.parametrize("spelling", [*GIVEN, *PAYMENTS])
-async def test_changed_files_rerun_only_a_step_that_takes_them_as_input(spelling):
+async def test_changed_files_put_only_a_step_in_doubt_that_takes_them_as_input(spelling):
     async with start() as team:
         results = []
         for code in ("good", "good", "broken", "broken"):
-            results.append(await team.call(ANN, Say(f"{spelling} {code}"), timeout=20))
+            results.append(await result_of(team, f"{spelling} {code}"))
             await team.undo(ANN)
-    assert results == ([1, 1, 2, 2] if spelling in GIVEN else [1, 1, 1, 1])
+    assert results == ([1, 1, IN_DOUBT, 2] if spelling in GIVEN else [1, 1, 1, 1])
 
 
 @pytest.mark.parametrize("spelling", ["save", "save-and-mail", "save-atomically", "save-beside", "append", "overwrite"])
@@ -235,12 +273,11 @@ async def test_a_payment_that_only_saves_its_receipt_is_made_once_and_the_receip
             await team.undo(ANN)
 
 
-async def test_a_saving_step_with_a_program_in_the_workspace_runs_again_with_a_warning(caplog):
+async def test_a_saving_step_with_a_program_in_the_workspace_is_in_doubt():
     async with start() as team:
         await team.call(ANN, Say("save-and-build good"))
         await team.undo(ANN)
-        assert await team.call(ANN, Say("save-and-build broken")) == 2
-    assert "step save_and_run runs again after an undo" in caplog.text
+        assert await result_of(team, "save-and-build broken") == IN_DOUBT
 
 
 @pytest.mark.parametrize("kind", [Builder, Discreet, Sharing])
@@ -267,39 +304,38 @@ async def test_a_payment_with_an_intent_that_appends_to_a_changed_file_waits_for
 @pytest.mark.parametrize("kind", [Builder, Discreet])
 async def test_inputs_survive_a_restart_and_include_a_persons_edit(kind):
     async with start(kind) as team:
-        for edit, result in (("true", 1), ("true", 1), ("touch project/mine", 2)):
+        for edit, result in (("true", 1), ("true", 1), ("touch project/mine", IN_DOUBT)):
             shell(edit, Path())
-            assert await team.call(ANN, Say("path good"), timeout=20) == result
+            assert await result_of(team, "path good") == result
             await team.undo(ANN)
             await team.epoch()
             await team.crash("p1")
             await team.resume()
 
 
-async def test_failed_build_runs_again_without_an_operator():
+async def test_a_failed_build_is_in_doubt():
     async with start() as team:
-        for _ in range(2):
-            with pytest.raises(CallFailed, match="CalledProcessError"):
-                await team.call(ANN, Say("build broken"), timeout=20)
-            await team.undo(ANN)
-        assert await team.call(ANN, Say("build good"), timeout=20) == 3
+        with pytest.raises(CallFailed, match="CalledProcessError"):
+            await team.call(ANN, Say("build broken"), timeout=20)
+        await team.undo(ANN)
+        assert await result_of(team, "build good") == IN_DOUBT
 
 
-async def test_edit_while_the_tests_run_gets_a_new_result():
+async def test_a_step_that_has_outlived_its_turn_gives_no_result_for_other_files():
     async with start() as team:
         await team.send(ANN, Say("slow good"), token="good")
         await until(lambda: CALLS)
         await team.participant_of(ANN).cancel(ANN)
         shell("touch continue", Path())
         await team.undo(ANN, "good", when_busy="wait")
-        assert await team.call(ANN, Say("slow broken"), timeout=20) == 2
+        assert await result_of(team, "slow broken") == IN_DOUBT
 
 
-async def test_step_that_ran_beside_a_write_runs_again_without_an_operator():
+async def test_a_step_that_ran_beside_a_write_is_in_doubt():
     async with start() as team:
         await team.call(ANN, Say("beside good"))
         await team.undo(ANN)
-        assert await team.call(ANN, Say("slow good"), timeout=20) == 2
+        assert await result_of(team, "slow good") == IN_DOUBT
 
 
 @pytest.mark.parametrize(
@@ -319,9 +355,9 @@ async def test_ignored_files_are_input_too(spelling, change, calls):
     shell("mkdir -p project/dist && echo 1 > project/dist/app", Path())
     shell("(echo dist; echo __pycache__; echo '*.log') > .gitignore", "project")
     async with start() as team:
-        for edit, result in (("true", 1), (change, calls), ("true", calls)):
+        for edit, result in (("true", 1), (change, 1 if calls == 1 else IN_DOUBT), ("true", calls)):
             shell(edit, Path("project"))
-            assert await team.call(ANN, Say(f"{spelling} good"), timeout=20) == result
+            assert await result_of(team, f"{spelling} good") == result
             await team.undo(ANN)
 
 
@@ -331,7 +367,7 @@ async def test_read_through_a_link_is_input(spelling):
     async with start() as team:
         await team.call(ANN, Say(f"{spelling} good"))
         await team.undo(ANN)
-        assert await team.call(ANN, Say(f"{spelling} broken"), timeout=20) == 2
+        assert await result_of(team, f"{spelling} broken") == IN_DOUBT
 
 
 @pytest.mark.parametrize(("edit", "content"), [("true", "draft"), ("printf mine > page", "mine")])

@@ -38,11 +38,12 @@ def test_the_worked_crash_runs_on_the_machine():
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.reason)
 def test_each_row_is_the_only_reason_for_some_record(row):
-    """A row that others cover could be deleted. The facts that it leaves open are tried all false, and all true."""
+    """A row that others cover could be deleted. Of the facts that it leaves open, none, one or all are true."""
     others = [other for other in ROWS if other is not row]
     needed = []
-    for moment, sort, default in itertools.product(row.moments, row.sorts, (False, True)):
-        facts = dict.fromkeys(NOTHING, default) | row.facts
+    true_facts = [(), tuple(NOTHING), *((fact,) for fact in NOTHING)]
+    for moment, sort, true in itertools.product(row.moments, row.sorts, true_facts):
+        facts = {fact: fact in true for fact in NOTHING} | row.facts
         assert binds(moment, sort, facts)
         rivals = (other for other in others if moment in other.moments and sort in other.sorts)
         needed.append(not any(other.facts.items() <= facts.items() for other in rivals))
