@@ -17,7 +17,7 @@ adopted turns (`participant.legacy.adoption`). Row 7 concerns calls without a re
 (`participant.agents.replay.before_commit`).
 
 `participant.agents.steps.evidence` gathers the evidence for steps, questions, tools and nested runs, and
-`participant.runtime.execution.edits.edited_calls` for calls to other agents.
+`participant.legacy.edits.edited_calls` for calls to other agents.
 ``tests/integration/in_process/replay/replay_scenarios`` has examples of each row.
 """
 

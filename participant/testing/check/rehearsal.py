@@ -21,12 +21,12 @@ from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
 from participant.effects.backend import MemoryEffects
 from participant.effects.entries import Kind, State, plain_name, step_around
+from participant.legacy.edits.wait_guard import WAITS_EDITED
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.calls.call_environment import CallEnvironment
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
 from participant.runtime.execution.calls.replacements import has_sends
-from participant.runtime.execution.edits.wait_guard import WAITS_EDITED
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import missing_patches, recorded_answers
 from participant.runtime.execution.replay.run import existing_run, run_of

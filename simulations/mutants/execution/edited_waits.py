@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.versions.policy import MessageVersions
-from participant.runtime.execution.edits.edited_waits import EditedWaits
-from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
-from participant.runtime.execution.edits.wait_guard import WaitGuard
+from participant.legacy.edits.edited_waits import EditedWaits
+from participant.legacy.edits.open_deadlines import OpenDeadlines
+from participant.legacy.edits.wait_guard import WaitGuard
 from participant.runtime.execution.steps.leftover_questions import LeftoverQuestions
 from simulations.mutants import setups
 from simulations.mutants.registry import mutant

@@ -6,7 +6,7 @@ would make it a second payment.
 Rules:
     * A call takes an equal record, or the next one if that is similar (`participant.agents.steps.identity`).
     * In a workflow, a call that a deploy has edited takes its record
-      (`participant.runtime.execution.edits.edited_calls`).
+      (`participant.legacy.edits.edited_calls`).
     * Otherwise, a call of the handler itself has diverged from the handler's next record.
     * Tasks make their calls in any order. So a call waits until the others have had their chance. It has diverged if
       a record of a call to the same agent is still left.
@@ -27,7 +27,7 @@ from participant.agents.steps.identity import Fingerprint, Identity, Match, comp
 from participant.agents.steps.rules import REFUSE
 from participant.agents.steps.verdicts import Evidence, Verdict, is_edit
 from participant.effects.entries import intent_digest
-from participant.runtime.execution.edits.edited_calls import CallEdits
+from participant.legacy.edits.edited_calls import CallEdits
 from participant.runtime.execution.replay.call_matching import report_edit
 from participant.runtime.execution.replay.identities import TurnSurroundings, in_workflow
 from protocol import checks

@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.unreached import Unreached
     from participant.agents.steps.rules import Call
-    from participant.runtime.execution.edits.renames import Renames
     from participant.runtime.execution.replay.history_store import HistoryStore
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.records import RunRecords
+    from participant.runtime.execution.replay.renames import Renames
     from participant.runtime.execution.replay.state import RunState
 
 

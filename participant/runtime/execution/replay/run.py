@@ -51,7 +51,6 @@ from participant.agents.steps.rules import (
 )
 from participant.effects.entries import in_step
 from participant.runtime.base.asyncio_internals import awaited_future
-from participant.runtime.execution.edits.renames import Renames
 from participant.runtime.execution.replay import patches
 from participant.runtime.execution.replay.call_executor import CallExecutor
 from participant.runtime.execution.replay.call_matching import CallMatching
@@ -62,6 +61,7 @@ from participant.runtime.execution.replay.failure_records import FailureRecords
 from participant.runtime.execution.replay.history_store import HistoryStore
 from participant.runtime.execution.replay.omissions import Omissions
 from participant.runtime.execution.replay.records import RunRecords
+from participant.runtime.execution.replay.renames import Renames
 from participant.runtime.execution.replay.repetitions import RestartedHandler
 from participant.runtime.execution.replay.sequencer import Sequencer
 from participant.runtime.execution.replay.state import RunState

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.events import Effect, Effects, Event
     from participant.agents.replay.history import RecordedTimeout, ReplayEvent, ReplayHistory
-    from participant.runtime.execution.edits.wait_guard import WaitGuard
+    from participant.legacy.edits.wait_guard import WaitGuard
     from participant.state.in_step import ChangeDetector
     from protocol.epochs.journal import Position
 

@@ -26,7 +26,7 @@ from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallCancelled, CallFailed, CallTimeout
 from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
-from participant.runtime.execution.edits.edited_waits import FOREVER, event_of
+from participant.legacy.edits.edited_waits import FOREVER, event_of
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
 from protocol.epochs.journal import SEND
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from participant.agents.exchanges.sends import Send
+    from participant.legacy.edits.wait_guard import WaitGuard
     from participant.runtime.execution.calls.calls import CallRunner
-    from participant.runtime.execution.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.sending import Sender

@@ -17,8 +17,8 @@ from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.messages import MessageRegistry
 from participant.agents.replay.binding import Sort
 from participant.agents.steps.rules import IN_STEP
+from participant.legacy.edits.edited_waits import FOREVER
 from participant.runtime.execution.calls.outgoing_call import CALL_DIVERGED
-from participant.runtime.execution.edits.edited_waits import FOREVER
 from participant.runtime.execution.replay.omissions import CALL_OMITTED
 from participant.runtime.execution.replay.patches import missing_patches
 from participant.runtime.execution.replay.pending import PendingResult
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from participant.agents.messaging.message_types import MessageType
     from participant.agents.versions.policy import Mismatch
-    from participant.runtime.execution.edits.wait_guard import WaitGuard
+    from participant.legacy.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun

@@ -39,7 +39,7 @@ from protocol.errors import SnapshotError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.runtime.execution.edits.wait_guard import WaitGuard
+    from participant.legacy.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.exchanges import Exchanges
 

@@ -33,8 +33,8 @@ from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, i
 from participant.agents.hosting.cancelling import CANCELLATION
 from participant.agents.replay.events import Accepted
 from participant.agents.replay.history import LIMIT, PAUSE
-from participant.runtime.execution.edits.edited_waits import WAIT_KINDS
-from participant.runtime.execution.edits.wait_guard import WaitGuard
+from participant.legacy.edits.edited_waits import WAIT_KINDS
+from participant.legacy.edits.wait_guard import WaitGuard
 from participant.runtime.execution.replay.exact import is_final
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.supervision import abort

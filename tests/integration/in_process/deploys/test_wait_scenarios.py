@@ -27,7 +27,7 @@ from msgspec.msgpack import encode
 from cleancut import Agent, Backoff, Context, DeadLetter, Rejected, Retry, Say, WorkflowContext, handler, workflow
 from cleancut.testing import Cluster
 from participant.effects.entries import State
-from participant.runtime.execution.edits.edited_waits import EditedWaits
+from participant.legacy.edits.edited_waits import EditedWaits
 from participant.runtime.execution.replay import records
 from participant.runtime.execution.steps.questions import Questions
 from participant.workflows.messages import RUNNING, Describe

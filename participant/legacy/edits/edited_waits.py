@@ -24,7 +24,7 @@ import msgspec
 
 from participant.agents.replay.history import LIMIT
 from participant.effects.entries import Kind, intent_digest
-from participant.runtime.execution.edits.removed_waits import RemovedWaits
+from participant.legacy.edits.removed_waits import RemovedWaits
 from protocol.calls import CALL, encode
 from protocol.epochs.journal import OUTPUT, SEND, Position
 

@@ -9,13 +9,13 @@ Code that an operator has accepted is never held.
 
 from __future__ import annotations
 
-import asyncio
+import asyncio  # noqa: TID251 - the only driver in this package
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.history import LIMIT, is_about
 from participant.effects.entries import Kind, intent_digest
-from participant.runtime.execution.edits.edited_waits import FOREVER, EditedWaits
-from participant.runtime.execution.edits.open_deadlines import OpenDeadlines
+from participant.legacy.edits.edited_waits import FOREVER, EditedWaits
+from participant.legacy.edits.open_deadlines import OpenDeadlines
 
 if TYPE_CHECKING:
     from participant.agents.exchanges.deadlines import Deadlines

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.replay.history import RecordedCall
-    from participant.runtime.execution.edits.edited_waits import Past
+    from participant.legacy.edits.edited_waits import Past
     from protocol.epochs.journal import Position
 
 _PRECEDES: Final = b"cleancut wait precedes\0"
