@@ -114,7 +114,7 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     read: bool = False
     """Sent as a read-only request. Those can be lost, so the turn resends it until the answer arrives."""
     after_cancel: bool = False
-    """Sent after the handler received its turn's cancellation, which therefore does not apply to this call."""
+    """Sent after the handler received its turn's cancellation, or repeated for a saga. No cancellation applies."""
     ends_with_wait: bool = False
     """The callee is cancelled if the caller cancels its wait."""
     awaits_code: bool = False

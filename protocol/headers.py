@@ -32,6 +32,9 @@ LEFT_OUT: Final = "left out"
 Its value begins with the same words, and is the reason that the caller and the history get."""
 CLEANUP: Final = ("after cancellation", "")
 """The header of messages that a cancelled handler sends to clean up. Cancelling their task does not affect them."""
+REPEATED: Final = ("repeated for a saga", "")
+"""The header of a call that a saga needs again after a rollback, and of the calls that it causes. Cancelling their task
+does not affect them. It means nothing on other messages."""
 PRIORITY: Final = "caller priority"
 """The header of a call whose turn has a priority other than 0. It means nothing on other messages."""
 RENUMBERED: Final = "renumbered batch"
@@ -102,7 +105,7 @@ def labels_in(headers: Headers) -> dict[str, str]:
 
 def visible_headers(headers: Headers) -> dict[str, str]:
     """The headers that a handler sees, and may pass on."""
-    return {name: value for name, value in headers if name not in {CLEANUP[0], PRIORITY, RENUMBERED}}
+    return {name: value for name, value in headers if name not in {CLEANUP[0], REPEATED[0], PRIORITY, RENUMBERED}}
 
 
 def with_added(inherited: Headers, added: Headers) -> Headers:

@@ -129,7 +129,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     shown: str
     """The declared arguments, formatted for display."""
     payload: bytes
-    """A question: the encoded question."""
+    """The encoded question. For a saga's step: `FinishedStep.action_arguments`."""
     participant: str
     incarnation: int
     session: int

@@ -88,6 +88,8 @@ class FinishedStep(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_
     sent: bytes = b""
     """For totals. A call or send has its message here (`encode_sent`), and the entry that a commit passes on has
     a `CommitTrace`. Release 0.7.0 drops it."""
+    action_arguments: bytes = b""
+    """For a saga's step: the arguments with which it was started (`participant.agents.sagas.arguments`)."""
 
     def __post_init__(self) -> None:
         if self.reason and not self.result:
@@ -163,13 +165,14 @@ def result_for_display(result: bytes) -> bytes:
 
 
 def for_history(steps: Iterable[FinishedStep]) -> tuple[FinishedStep, ...]:
-    """Omit large results and sent messages from a committed turn's steps. The log only displays those."""
+    """Omit large results, arguments and sent messages from a committed turn's steps. The log only displays those."""
     return tuple(map(_for_history, steps))
 
 
 def _for_history(step: FinishedStep) -> FinishedStep:
     result = step.result if step.kind == CALL else result_for_display(step.result)
-    return msgspec.structs.replace(step, result=result, sent=step.sent if step.kind == REPLAY_HISTORY else b"")
+    sent = step.sent if step.kind == REPLAY_HISTORY else b""
+    return msgspec.structs.replace(step, result=result, sent=sent, action_arguments=b"")
 
 
 def with_call_note(entry: FinishedStep, **changes: object) -> FinishedStep:

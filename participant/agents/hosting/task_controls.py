@@ -23,7 +23,7 @@ from participant.agents.hosting.cancelling import mark_of, new_mark, put_mark
 from protocol.calls import UNDO_PREFIX
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
 from protocol.envelope import task_of
-from protocol.headers import CLEANUP
+from protocol.headers import CLEANUP, REPEATED
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -93,6 +93,8 @@ class TaskControls:
         if control is None or control.mode == RESUMED or message.type.startswith(UNDO_PREFIX):
             return ""
         if CLEANUP in message.headers:
+            return ""
+        if control.mode == CANCELLED and message.is_call and REPEATED in message.headers:
             return ""
         is_request = message.is_request
         if control.agent and (is_request or message.target != control.agent):

@@ -35,6 +35,8 @@ class Wait:
     """Whether the outcome is not kept in the effect ledger, so that the call may take longer in the next run."""
     limited = False
     """Whether the call races against a short timeout of its own."""
+    is_repeated = False
+    """Whether a saga needs its reply again after a rollback, so that a cancellation waits for it."""
     added = False
     """Whether it is a harmless step that new code has added ahead of recorded events."""
     has_acted = False

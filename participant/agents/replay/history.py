@@ -49,6 +49,7 @@ LIMIT: Final = "limit"
 """The kind of a handler's time limit: ``asyncio.timeout``, ``wait_for``, ``wait`` or ``as_completed``."""
 _ABANDONED: Final = b"cleancut abandoned\0"
 _OUTDATED: Final = b"cleancut outdated\0"
+_SAGA_AFTER_REPLY: Final = b"cleancut saga after a reply"
 _ATTEMPTS_WRITTEN_MAX: Final = 20
 """A step that is tried for hours must not fill the effect ledger with pages."""
 
@@ -169,6 +170,8 @@ class RecordedRequest(msgspec.Struct, array_like=True, frozen=True, gc=False):
     waits_seen: int = 0
     """For a workflow's send: how many receives, sleeps and questions had ended before it."""
     timeouts: tuple[RecordedTimeout, ...] = ()
+    action_arguments: bytes = b""
+    """For a saga's call: the message that compensates it (`participant.agents.sagas.arguments`)."""
 
 
 class ReplayEvent(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
@@ -221,18 +224,22 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     script: ScriptPage | None = None
     """A page without one ends the script, because a run without a script may have taken another path."""
     standing: Standing = Standing.UNKNOWN
+    actions: list[tuple[Position, bytes]] = []
+    """Each is an encoded `participant.agents.sagas.stored.Action`, and replaces an earlier one."""
 
 
 class _Written:
     """How much of the history has been written to one destination: the journal or the effect ledger."""
 
-    __slots__ = ("calls", "events", "failed_calls", "lines", "reads", "requests", "stale", "times")
+    __slots__ = ("actions", "calls", "events", "failed_calls", "lines", "reads", "requests", "stale", "times")
 
     def __init__(self) -> None:
         self.events = self.calls = self.times = self.reads = self.requests = self.lines = 0
         self.stale = False
         self.failed_calls: dict[Position, Step] = {}
         """The failures that have not been written yet."""
+        self.actions: dict[Position, bytes] = {}
+        """Likewise for the actions of sagas."""
 
 
 class _Frozen(msgspec.Struct):
@@ -307,6 +314,8 @@ class ReplayHistory:
         self.failed_calls: dict[Position, Step] = {}
         self.requests: dict[bytes, RecordedRequest] = {}
         """By request id."""
+        self.actions: dict[Position, bytes] = {}
+        """See `Page.actions`."""
         self.patches: dict[str, PatchAnswer] = {}
         self.lines: list[Line] = []
         """The script of the turn (`participant.agents.replay.script`)."""
@@ -337,6 +346,7 @@ class ReplayHistory:
             self.reads.update(page.reads)
             self.failed_calls.update(page.failed_calls)
             self.requests.update(page.requests)
+            self.actions.update(page.actions)
             self.patches.update(page.patches)
             self.failures = max(self.failures, page.failures)
             if page.script is None or page.script.first > len(self.lines):
@@ -347,8 +357,8 @@ class ReplayHistory:
         self.pages = in_ledger[-1].number + 1 if ledger_is_newer else known
         self.calls = list(calls.values())
         self._timed = list(self._times.items())
-        self._journal.failed_calls = {**self.failed_calls}
-        self._ledger.failed_calls = {**self.failed_calls}
+        self._journal = self._unwritten()
+        self._ledger = self._unwritten()
         self.ahead = dict(Counter(event.of for event in self.events))
         self.errors = {event.of: event.error for event in self.events if event.error}
         # The journal may know more than the ledger, or the agent may have come to another ledger.
@@ -513,6 +523,22 @@ class ReplayHistory:
         self._journal.stale = True
         self.due = self.due or step.course is None or step.course.runs <= _ATTEMPTS_WRITTEN_MAX
 
+    def record_action(self, position: Position, action: bytes, *, is_urgent: bool) -> None:
+        """Record a saga's action. If that `is_urgent`, it reaches the effect ledger before the next external effect."""
+        self.actions[position] = self._journal.actions[position] = self._ledger.actions[position] = action
+        self._journal.stale = True
+        self.due = self.due or is_urgent
+
+    def record_saga_after_reply(self) -> None:
+        """A saga starts an action after a call. The effect ledger must learn first that this call was answered."""
+        self.record_read(_SAGA_AFTER_REPLY, b"")
+        self.due = True
+
+    @property
+    def has_saga_after_reply(self) -> bool:
+        """Whether any run has called `record_saga_after_reply`."""
+        return _SAGA_AFTER_REPLY in self.reads
+
     def has_slept(self) -> bool:
         """Whether a run has begun a ``ctx.sleep``."""
         return bool(self.sleeps())
@@ -552,8 +578,7 @@ class ReplayHistory:
     def forget_calls(self, should_drop: Callable[[RecordedCall], bool]) -> None:
         """Drop calls that have not started. The journal is rewritten, but the effect ledger keeps its pages."""
         self.calls[:] = [call for call in self.calls if not should_drop(call)]
-        self._journal = _Written()
-        self._journal.failed_calls = {**self.failed_calls}
+        self._journal = self._unwritten()
         self._journal_pages = 0
         self._ledger.calls = 0
 
@@ -628,9 +653,14 @@ class ReplayHistory:
 
     def lost(self) -> None:
         """Make the next page complete, because the effect ledger may not have received the last one."""
-        self._ledger = _Written()
+        self._ledger = self._unwritten()
         self.due = True
-        self._ledger.failed_calls = {**self.failed_calls}
+
+    def _unwritten(self) -> _Written:
+        written = _Written()
+        written.failed_calls = {**self.failed_calls}
+        written.actions = {**self.actions}
+        return written
 
     def _lengths(self) -> tuple[int, int, int, int]:
         return len((self._frozen or self).events), len(self.calls), len(self._timed), len(self.reads)
@@ -651,7 +681,13 @@ class ReplayHistory:
             script = ScriptPage(self.script_origin, written.lines, stored.lines[written.lines :])
             written.lines = len(stored.lines)
         contents = first, *new, reads, failed_calls, self.patches, requests
-        return encode(Page(self.pages, self.failures, self._past, *contents, script=script, standing=self.standing))
+        actions = list(written.actions.items())
+        written.actions = {}
+        return encode(
+            Page(
+                self.pages, self.failures, self._past, *contents, script=script, standing=self.standing, actions=actions
+            )
+        )
 
 
 def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
@@ -668,6 +704,15 @@ def failed_calls_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
     pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
     try:
         return {position: step for page in pages for position, step in decode_page(page).failed_calls}
+    except msgspec.DecodeError:
+        return {}  # the run that reads this history logs the warning
+
+
+def actions_in(journal: Iterable[FinishedStep]) -> dict[Position, bytes]:
+    """The encoded actions of sagas in a turn's journal."""
+    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
+    try:
+        return {position: action for page in pages for position, action in decode_page(page).actions}
     except msgspec.DecodeError:
         return {}  # the run that reads this history logs the warning
 

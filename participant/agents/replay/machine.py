@@ -16,6 +16,7 @@ Rules:
     6. A cancellation comes after all recorded outcomes, and before any new one.
        Edited code first reaches its lines, even if that takes a new ``repeatable`` step. A running side effect first
        ends, and the handler gets its result. If the handler then commits, that comes first too.
+       A saga first gets the replies that a rollback has taken back.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
@@ -368,12 +369,12 @@ class ReplayMachine:
                 return (CancelCallees(), Hold())
         return self._deliver_new([self.ready[CANCELLATION]], idle)
 
-    def _cancellation_awaits_step(self) -> bool:
-        """Whether edited code is in a step that may lead to its lines, while a cancellation is pending."""
-        if CANCELLATION not in self.ready or not self.is_catching_up:
+    def _cancellation_awaits_call(self) -> bool:
+        """Whether a pending cancellation waits for a call that leads to a saga's actions, or to edited code's lines."""
+        if CANCELLATION not in self.ready:
             return False
-        open_calls = (wait for position, wait in self.calls.items() if position not in self.ready)
-        return any(wait.is_simple_step and not wait.parks for wait in open_calls)
+        open_calls = (wait for position, wait in self.calls.items() if position not in self.ready and not wait.parks)
+        return any(wait.is_repeated or (self.is_catching_up and wait.is_simple_step) for wait in open_calls)
 
     def _end_holding(self, idle: Idle) -> Effects:
         """Release the held calls if the handler is waiting for their tasks, for example through ``asyncio.shield``."""
@@ -401,8 +402,8 @@ class ReplayMachine:
             pauses: The sleeps that may end meanwhile. By default, all that the history lacks.
             is_for_held: It is the held calls that wait.
         """
-        if self._cancellation_awaits_step():
-            self._stuck.restart()  # the step has a time limit of its own
+        if self._cancellation_awaits_call():
+            self._stuck.restart()  # a step has a time limit of its own, and a callee has answered before
             return _POLL
         if self._stuck.poll(self._now):
             # Held calls get a timeout of their own, or they would start during the cleanup.

@@ -1,26 +1,24 @@
-"""Decides how a saga block ends, and what it must compensate. No I/O.
+"""Decides how a saga block ends. No I/O.
 
 An *action* is a `Saga.step` or a `Saga.call`. A block ends in one of three ways:
     * It runs to its end. Its actions stand, unless an enclosing block is compensated later.
-    * A cancellation or a *final* error leaves it. Each action that may have happened is compensated, last first.
+    * A cancellation or a *final* error leaves it. `participant.agents.sagas.machine` then has it compensated.
     * Any other error leaves it. That ends the attempt even if it is caught, and the retry continues the block.
 
-A replay rebuilds the list of actions, and each compensation is an ordinary step or call. So the replay must come to the
-same end: an error for which a block was compensated is replayed in every later attempt.
-
-`participant.runtime.execution.sagas.block` is the driver.
+Each compensation is an ordinary step or call. So a replay must come to the same end: an error for which a block was
+compensated is replayed in every later attempt.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.errors import CallCancelled, Rejected, is_repairable
 from participant.agents.failures.side_effects import side_effects
-from participant.agents.steps.doubt import is_refusal_after_doubt
+from participant.agents.sagas.saga import Saga
 from participant.agents.steps.rules import StepFailed
-from participant.effects.entries import step_around, took_effect
+from participant.effects.entries import step_around
 from participant.state.held import changes_so_far
 from protocol.calls import CALL, CANCELLED
 from protocol.errors import describe
@@ -31,9 +29,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.failures.side_effects import Effects
     from protocol.calls import Answer
-    from protocol.epochs.journal import FinishedStep, Position
-
-_NAMED_MAX: Final = 8
+    from protocol.epochs.journal import Position
 
 
 class CompensationFailed(StepFailed):
@@ -65,14 +61,8 @@ def is_refusal(error: BaseException) -> bool:
     return isinstance(error, StepFailed | Rejected | CallCancelled) and not is_repairable(error)
 
 
-def step_did_nothing(error: BaseException, outcome: FinishedStep | None) -> bool:
-    """Whether a step that has raised needs no compensation. One whose result cannot be saved fails after its effect."""
-    has_taken_effect = outcome is not None and took_effect(outcome)
-    return is_refusal(error) and not has_taken_effect and not is_refusal_after_doubt(error)
-
-
-def has_committed(answer: Answer) -> bool | None:
-    """Whether a callee has committed. None: its message is a dead letter, whose retry may still commit."""
+def has_acted(answer: Answer) -> bool | None:
+    """Whether a callee has committed anything. None: its message is a dead letter, whose retry may still commit."""
     if answer.value:
         return True
     return False if answer.error or answer.reason == CANCELLED else None
@@ -94,11 +84,11 @@ def unreached_effects(context: Context, calls_reached: Container[Position]) -> E
     return {position: effect for position, effect in effects.items() if not is_reached(position)}
 
 
-def rejection_for(cause: BaseException) -> Rejected:
-    """Return what a block raises once it has compensated for a final error."""
+def rejection_for(cause: BaseException, action: str) -> Rejected:
+    """Return what a block raises once it has compensated for a final error, which `action` may have raised."""
     if (rejected := rejection_in(cause)) is not None and not is_repairable(cause):
         return rejected
-    rejected = Rejected(f"the saga was compensated after {describe_cause(cause)}")
+    rejected = Saga.Rejected("the request could not be completed, and was undone", action=action)
     rejected.__cause__ = cause
     return rejected
 
@@ -108,12 +98,6 @@ def describe_cause(cause: BaseException) -> str:
     if isinstance(cause, BaseExceptionGroup):
         return " and ".join(dict.fromkeys(map(describe_cause, cause.exceptions)))
     return describe(cause)
-
-
-def listed(names: list[str]) -> str:
-    """For example ``pay, place_order``."""
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return ", ".join(names[:_NAMED_MAX]) + more
 
 
 class Drafts:

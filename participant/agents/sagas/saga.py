@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, overload
 
+from participant.agents.calls import errors
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, Target, addressed
 from protocol.errors import misuse
 
@@ -24,6 +25,17 @@ T = TypeVar("T")
 class Saga(ABC):
     """What ``async with ctx.saga() as saga:`` gives. It takes steps and makes calls, each with its compensation."""
 
+    class Rejected(errors.Rejected):
+        """What a block raises once it has undone its actions after an error. Its text is safe to show to a visitor.
+
+        The error is its ``__cause__``. A `Rejected` that the program has raised passes unchanged instead.
+
+        Attributes:
+            action: The name of the step or call that has failed. Empty if the error came from elsewhere in the block.
+        """
+
+        action: str = ""
+
     @with_checked_compensation
     def step(
         self,
@@ -33,16 +45,18 @@ class Saga(ABC):
         compensate: Callable[..., Any],
         **keywords: Any,  # noqa: ANN401 - as the function's
     ) -> Coroutine[Any, Any, Any]:
-        """As `Context.step`. If the block is compensated, so is this step, unless it has failed for good.
+        """As `Context.step`. If the block is compensated, so is this step, unless it has certainly done nothing.
 
         Args:
             function: As for `Context.step`.
             arguments: The function's arguments.
-            compensate: Undoes the step. It gets the same arguments, and a ``token`` of its own. It is called until it
-                returns or raises `StepFailed`, so it must be idempotent. It must also tolerate a step that never
-                happened: after a timeout or a cancellation, nobody may know.
+            compensate: Undoes the step. It gets the arguments that the step had when it started, and a ``token`` of
+                its own. Parameters named ``action_token`` and ``action_result`` get those of the step. It must
+                tolerate a step that never happened: after a lost answer nobody knows, and the result is None.
             keywords: More arguments of both functions, and the options of `Context.step` except ``key``. When the
-                step's own ``retry=`` runs out, its error is final.
+                step's own ``retry=`` runs out, its error is final. ``idempotent=True`` declares that of both functions,
+                and ``idempotent_compensation=True`` only of `compensate`. Without either, a compensation that raises
+                is in doubt.
 
         Raises:
             TypeError: `compensate` cannot take these arguments, or the step has a ``key``.

@@ -35,6 +35,10 @@ _Takes3: TypeAlias = Callable[[A, B, C], T] | WithToken3[A, B, C, T]
 _Takes4: TypeAlias = Callable[[A, B, C, D], T] | WithToken4[A, B, C, D, T]
 
 
+class _Options(OptionsWithoutKey, total=False):
+    idempotent_compensation: bool
+
+
 class SagaStepMethod(Protocol):
     """Each form is declared for an ``async def`` first, and then for a plain function."""
 
@@ -46,7 +50,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes0[object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -55,7 +59,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes0[object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -65,7 +69,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes1[A, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -76,7 +80,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes2[A, B, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -88,7 +92,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes3[A, B, C, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -101,15 +105,15 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes4[A, B, C, D, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _Takes0[T], /, *, compensate: _Takes0[object], **options: Unpack[OptionsWithoutKey]
+        self, function: _Takes0[T], /, *, compensate: _Takes0[object], **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: _Takes1[A, T], a: A, /, *, compensate: _Takes1[A, object], **options: Unpack[OptionsWithoutKey]
+        self, function: _Takes1[A, T], a: A, /, *, compensate: _Takes1[A, object], **options: Unpack[_Options]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -120,7 +124,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes2[A, B, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -132,7 +136,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes3[A, B, C, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -145,7 +149,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: _Takes4[A, B, C, D, object],
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -158,7 +162,7 @@ class SagaStepMethod(Protocol):
         /,
         *,
         compensate: object,
-        **options: Unpack[OptionsWithoutKey],
+        **options: Unpack[_Options],
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(

@@ -28,7 +28,8 @@ def erased(entry: Entry) -> Entry:
     if entry.kind is Kind.REPLAY_HISTORY:
         page = decode_page(entry.result)
         return replace(entry, result=encode(Page(page.number, page.failures, page.past, 0, [], [], [])))
-    blank = replace(entry, shown=_PLACEHOLDER, payload=entry.payload and encode(_PLACEHOLDER), result=b"", reason="")
+    payload = encode(_PLACEHOLDER) if entry.kind is Kind.QUESTION and entry.payload else b""
+    blank = replace(entry, shown=_PLACEHOLDER, payload=payload, result=b"", reason="")
     if entry.state is State.DONE and entry.result == _NONE:
         return replace(blank, result=_NONE)  # reveals nothing, so a replay can still succeed
     is_copy = entry.state is State.CLAIMED and entry.claim_id == COPYING

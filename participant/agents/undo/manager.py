@@ -16,6 +16,7 @@ from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.persistence.history import redactor_of
 from participant.agents.persistence.logged_state import committed_state
 from participant.agents.replay.history import RecordedCall, calls_in, failed_calls_in
+from participant.agents.sagas.stored import compensated_in
 from participant.agents.scheduling import timers as timing
 from participant.agents.undo.effects import best_match, effect_of, effects_of, is_effect, is_same
 from participant.agents.undo.stack import UndoStack
@@ -147,6 +148,9 @@ class UndoManager:
         self._closing_calls = calls_in(self._host.journals.get(context.turn_id, {}).values())
         if context.run is not None:
             self._closing_calls += context.run.calls_made()
+            if context.run.sagas is not None:
+                compensated = context.run.sagas.compensated
+                self._closing_calls = [call for call in self._closing_calls if call.position not in compensated]
 
     def undone_step(self, call: Call) -> tuple[Effect, bool] | None:
         """The undone step that a call of the running turn repeats, and whether the two are certainly equal."""
@@ -178,6 +182,16 @@ class UndoManager:
             calls += turn.context.run.calls_made()
         return [*{call.position: call for call in calls}.values()]
 
+    def _compensated(
+        self, message: Envelope, steps: Collection[FinishedStep], unended: Iterable[Position]
+    ) -> Collection[Position]:
+        """What a turn's sagas have given back. A repetition must take none of these results."""
+        turn = self._host.turn
+        run = None if turn is None or turn.envelope.id != message.id else turn.context.run
+        if run is not None and run.sagas is not None:
+            return run.sagas.compensated
+        return compensated_in(self._host, message.turn_id, steps, unended)
+
     def _effects(
         self,
         message: Envelope,
@@ -196,11 +210,13 @@ class UndoManager:
                 started[position] = bool(step.course.token or step.course.runs or not step.course.exact)
             if step.had_no_effect:
                 del started[position]
+        token_at = partial(host.steps.token_of, host.lineage, message.turn_id)
+        compensated = self._compensated(message, steps, unended)
         effects = effects_of(
-            self._calls(message, steps, calls),
+            [call for call in self._calls(message, steps, calls) if call.position not in compensated],
             {step.position: step for step in steps},
             started,
-            partial(host.steps.token_of, host.lineage, message.turn_id),
+            token_at,
             UNDO_RESULTS_BYTES_MAX if self._may_store_values else 0,  # results are not redacted
         )
         if host.files is not None:

@@ -351,7 +351,7 @@ def _step(entry: Entry, resumable: set[str]) -> Step:
         entry.claimed_at,
         0,
         entry.shown,
-        entry.payload,
+        entry.payload if entry.kind is Kind.QUESTION else b"",
         entry.reason,
     )
     if harmless or retries_by_itself(entry, resumable):

@@ -87,7 +87,7 @@ def _child_always_continues(patcher: Patcher) -> None:
 @mutant("block-keeps-call", caught_by="I141", blind=False, workload="sagas")
 def _call_never_compensated(patcher: Patcher) -> None:
     """A saga block does not compensate a call that has committed."""
-    patcher.method(rules, "has_committed", lambda _: lambda answer: False)
+    patcher.method(rules, "has_acted", lambda _: lambda answer: False)
 
 
 @mutant("block-interrupted", caught_by="I141", blind=False, workload="sagas")

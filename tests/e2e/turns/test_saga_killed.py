@@ -48,6 +48,6 @@ def test_a_block_that_is_killed_in_each_compensation_makes_each_once_and_in_orde
         assert done.returncode == expected, done.stderr
     requests = [line.partition(":")[0] for line in (tmp_path / "book").read_text().splitlines()]
     assert requests == ["order", "pay", "undo pay", "undo order", "undo reserve"]
-    assert done.stdout == "the saga was compensated after StepFailed: no such address\nreserved: 0\n"
+    assert done.stdout == "the request could not be completed, and was undone\nreserved: 0\n"
     shown = run("cleancut", "task", "show", "purchase/7" if form == "workflow" else "7", "--dir", "data").stdout
     assert "saga compensated do, do, Reserve to budget/it; cause: StepFailed: no such address" in shown

@@ -42,6 +42,7 @@ from participant.runtime.execution.calls.deadlock_detector import DeadlockDetect
 from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.replay.run import HandlerRun, run_of
+from participant.runtime.execution.sagas.repeated_calls import is_repeated
 from protocol.calls import (
     AWAIT_END,
     CALL,
@@ -57,6 +58,7 @@ from protocol.calls import (
 )
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep, encode_sent
+from protocol.headers import REPEATED
 from protocol.limits import (
     CALL_SECONDS,
     MESSAGE_BYTES_MAX,
@@ -169,13 +171,16 @@ class CallRequests:
             request = await self._match_earlier_runs(run, operation, call, request)
             if call.is_sent:
                 return request
+            if is_repeated(run, operation):
+                request = operation.request = _as_repeated(request)
+                operation.is_repeated = call.is_repeated = True
         is_new = _has_never_left(run, request)
         if is_new and run.cancelling.is_deferred and run.cancelling.holds(operation):
             await run.cancelling.hold(operation)
         if not is_read:
             if caller.host.undone_effects is not None and self._steps is not None:
                 self._steps.undone.before_call(run)  # side effects that a rollback has undone go first
-            call.record(request.id)
+            call.record(request.id, operation.action_arguments)
             # The callee may act on the request, so everything that led to it must be durable first. With logged turns,
             # the request leaves only after a sync of the same log.
             await run.store.persist(durable=not caller.host.state.logged)
@@ -220,7 +225,7 @@ class CallRequests:
                 call.placed,
                 lane=call.lane,
                 read=read,
-                after_cancel=caller.context.cancelled,
+                after_cancel=caller.context.cancelled or call.is_repeated,
                 ends_with_wait=call.ends_with_wait,
             )
         )
@@ -381,6 +386,12 @@ def _has_never_left(run: HandlerRun, request: Envelope) -> bool:
     history = run.history
     has_all_records = run.store.ledger is not None and not run.context.host.unreachable_ledgers
     return has_all_records and history.standing is Standing.OWN and request.id not in history.requests
+
+
+def _as_repeated(request: Envelope) -> Envelope:
+    if REPEATED in request.headers:
+        return request
+    return msgspec.structs.replace(request, headers=(*request.headers, REPEATED))
 
 
 def _is_being_withdrawn(caller: CallingTurn, wait: Wait) -> bool:

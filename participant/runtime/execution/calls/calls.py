@@ -32,6 +32,7 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.replay.before_commit import SideEffect
 from participant.agents.replay.binding import Sort
 from participant.agents.steps.nested import top_of
+from participant.agents.steps.rules import IN_COMPENSATION
 from participant.runtime.execution.calls.call_environment import CallClock, CallEnvironment
 from participant.runtime.execution.calls.call_requests import CALL_NS, CallRequests
 from participant.runtime.execution.calls.call_writer import CallWriter
@@ -156,9 +157,11 @@ class CallRunner:
         caller = self._caller_of(context)
         if (positions := caller.positions.get(context)) is None:
             positions = caller.positions[context] = RequestIds(host, context.turn_id, context.within)
-        caller.count += 1
-        if caller.count > CALLS_PER_TURN_MAX:
-            raise LimitExceeded(f"agent {host.id}: more than {CALLS_PER_TURN_MAX} calls in one turn. {SPLIT_THE_TURN}")
+        if not IN_COMPENSATION.get():
+            caller.count += 1
+            if caller.count > CALLS_PER_TURN_MAX:
+                problem = f"more than {CALLS_PER_TURN_MAX} calls in one turn"
+                raise LimitExceeded(f"agent {host.id}: {problem}. {SPLIT_THE_TURN}")
         lane = context.current_lane().name
         run = run_of(context)
         # A saga compensates in the same way with and without a cancellation, so a replay must find that call in both.

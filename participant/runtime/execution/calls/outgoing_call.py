@@ -63,6 +63,8 @@ class OutgoingCall:
         if YEAR.search(self.body):
             variables = identify_arguments(message, self.body, TurnSurroundings(run.context))[0].variables
         self.identity = Identity(Fingerprint((self.request.intent, intent_digest(self.body)), variables))
+        self.is_repeated = False
+        """See `participant.runtime.execution.sagas.repeated_calls`."""
         self.ends_with_wait = False
         """See `CallNote.ends_with_wait`."""
         if run.records.top.is_workflow:
@@ -142,7 +144,7 @@ class OutgoingCall:
         )
         return record.target != self.request.target or not (records.tolerates_edits and is_edit(evidence))
 
-    def record(self, request_id: bytes) -> None:
+    def record(self, request_id: bytes, action_arguments: bytes) -> None:
         """Add the request to the replay history, before that is persisted and the request is sent."""
         run = self._run
         history = run.history
@@ -161,6 +163,7 @@ class OutgoingCall:
             records.input_digest,
             errors_seen=run.errors_seen,
             timeouts=run.sequencer.timeouts_around(self.lane) if run.sequencer.timers else (),
+            action_arguments=action_arguments,
         )
         history.due = True
 

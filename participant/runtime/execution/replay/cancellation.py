@@ -19,7 +19,8 @@ error is a failed attempt. Otherwise the cleanup would not see the payment.
 
 A rollback also erases the turn's requests, although their receivers may have paid, or be halfway through a refund. Only
 the request can start that turn again. So the requests are sent again before the handler is cancelled, each followed by
-its cancellation. A step that made such a request is replayed for this purpose.
+its cancellation. A step that made such a request is replayed for this purpose. A request that a saga needs is not
+cancelled (`participant.runtime.execution.sagas.repeated_calls`).
 """
 
 # ruff: noqa: SLF001 - the instances of nested runs form a tree, and consult each other
@@ -375,7 +376,7 @@ class RunCancelling:
 
     def holds(self, operation: Operation) -> bool:
         """Whether a cancellation blocks this call."""
-        if not self.is_unaware(operation) or self._renames.has_ended(operation):
+        if operation.is_repeated or not self.is_unaware(operation) or self._renames.has_ended(operation):
             return False
         # After a rollback an agent call is repeated, because finished steps may depend on its reply.
         return (

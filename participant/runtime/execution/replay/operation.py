@@ -27,6 +27,8 @@ class Operation(Waiter):
     """Whether it waits for an agent that may act on its request."""
     is_compensation = False
     """See `participant.runtime.execution.workflows.compensations`."""
+    action_arguments = b""
+    """For a saga's call: what the record of its request stores."""
     is_early = False
     """Whether it waits for a recorded timeout that will probably cancel it (`participant.agents.replay.script`)."""
 

@@ -1,7 +1,7 @@
-"""The steps and calls of a saga, and how each is compensated.
+"""Performs the steps and calls of a saga, gathers what is known of them, and runs their compensations.
 
-A compensation ends when it has succeeded, or has been refused. Any other error of a call ends the attempt, and the
-retry waits for the same request.
+`participant.agents.sagas.machine` decides which of them are compensated. A compensation ends when it has succeeded, or
+has been refused. Any other error of a call ends the attempt, and the retry waits for the same request.
 """
 
 from __future__ import annotations
@@ -14,13 +14,25 @@ from typing import TYPE_CHECKING, Any, cast
 from participant.agents.calls.answers import failure_message
 from participant.agents.calls.errors import CallFailed
 from participant.agents.context import CallSettings
-from participant.agents.failures.policies import ENDLESS
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.sagas import rules
-from participant.agents.steps.binding import binding_error
-from participant.agents.steps.options import OPTION_NAMES, describe_function, divide_keywords
-from participant.agents.steps.rules import BY_PLACE, REFUSE
-from participant.effects.entries import step_around
+from participant.agents.sagas.arguments import SavedArguments
+from participant.agents.sagas.compensation import StepCompensation
+from participant.agents.sagas.machine import Evidence, Record
+from participant.agents.steps.doubt import is_refusal_after_doubt
+from participant.agents.steps.errors import decode_error
+from participant.agents.steps.options import describe_function, divide_keywords
+from participant.agents.steps.rules import (
+    BY_PLACE,
+    REFUSE,
+    NotDone,
+    StepCall,
+    StepFailed,
+    finished_of,
+    outcome_of,
+)
+from participant.effects.entries import State, took_effect
+from participant.legacy.waivers import began_before_upgrade
 from participant.runtime.execution.replay.run import run_of
 from protocol.calls import CALL, decode_note
 from protocol.errors import SnapshotError, misuse
@@ -33,58 +45,75 @@ if TYPE_CHECKING:
     from participant.runtime.execution.calls.calls import CallRunner
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
+    from participant.runtime.execution.steps.runner import StepRunner
     from protocol.epochs.journal import FinishedStep, Position
 
 
-class Action(ABC):
-    """One step or call. Creating it validates its compensation, so that a mistake there comes before the effect."""
+class LiveAction(ABC):
+    """One step or call in one run. Creating it validates its compensation, so a mistake comes before the effect."""
 
     def __init__(self, context: Context, sagas: TurnSagas, name: str) -> None:
         self._context = context
         self._sagas = sagas
         self._run = run_of(context)
         self.name = name
-        self.number = 0
-        """Its place among the turn's actions, from 1. It is 0 until the action has started."""
-        self._operations: list[Operation] = []
-        """Its own, if it has got that far, and then those of its compensation."""
+        self.errors: list[Exception] = []
+        """What it has raised in the handler."""
+        self._operation: Operation | None = None
+        self._compensations: list[Operation] = []
 
     @abstractmethod
     async def perform(self) -> Any:  # noqa: ANN401 - the step's or the callee's own
         """Take the step, or make the call."""
 
+    @property
     @abstractmethod
-    async def may_have_happened(self) -> bool:
-        """Whether it needs its compensation. Ask once nothing awaits `perform`."""
+    def position(self) -> Position | None:
+        """Where the journal has it, or would. None until it has been matched with the turn's records."""
 
     @abstractmethod
-    async def compensate(self) -> None:
-        """Undo it. Raises an error for which `rules.is_refusal` holds if that fails for good."""
+    def did_nothing(self) -> bool | None:
+        """What its end has shown, without a look at the effect ledger. None: nothing."""
 
-    def positions(self) -> list[Position]:
-        """Return where the journal has the action and its compensation, with all that is nested in them."""
-        positions = [_journal_position(operation) for operation in self._operations]
-        step_ids = {operation.call.position_id for operation in self._operations if operation.call is not None}
-        nested = [position for position, entry in self._journal().items() if _step_around(entry) in step_ids]
-        return [*positions, *nested]
+    @abstractmethod
+    async def examine(self, *, follows_old_rule: bool) -> Evidence:
+        """Find out what has become of it. Ask once nothing awaits `perform`."""
 
-    def _journal(self) -> dict[Position, FinishedStep]:
-        return self._context.host.journals.get(self._context.turn_id, {})
+    @abstractmethod
+    async def compensate(self, stored: bytes) -> None:
+        """Undo it, with its stored arguments.
 
-    def _entry(self) -> FinishedStep | None:
-        return self._journal().get(_journal_position(self._operations[0])) if self._operations else None
+        Raises:
+            CannotCompensate: The compensation cannot get what the action had.
+            Exception: If `rules.is_refusal` holds for it, the compensation has failed for good.
+        """
 
-    async def _watched(self, pending: Awaitable[Any]) -> Any:  # noqa: ANN401 - as `perform`
-        """Await a step or call, and learn which operation it is."""
+    @property
+    def compensation_positions(self) -> tuple[Position, ...]:
+        """Where the journal has its compensation."""
+        return tuple(map(_journal_position, self._compensations))
+
+    @property
+    def step_ids(self) -> tuple[str, ...]:
+        """The ids that scope the steps inside it and inside its compensation."""
+        calls = (operation.call for operation in (self._operation, *self._compensations) if operation is not None)
+        return tuple(self._sagas.nesting_id(call) for call in calls if isinstance(call, StepCall))
+
+    def _entry(self, operation: Operation | None) -> FinishedStep | None:
+        journal = self._context.host.journals.get(self._context.turn_id, {})
+        return None if operation is None else journal.get(_journal_position(operation))
+
+    async def _watched(self, pending: Awaitable[Any], watcher: Callable[[Operation], None]) -> Any:  # noqa: ANN401 - as `perform`
+        """Await a step or call, and tell the watcher which operation it is before it starts."""
         task = asyncio.current_task()
-        self._sagas.watchers[task] = self._operations.append
+        self._sagas.watchers[task] = watcher
         try:
             return await pending
         finally:
             self._sagas.watchers.pop(task, None)
 
 
-class StepAction(Action):
+class StepAction(LiveAction):
     """A `Saga.step`."""
 
     def __init__(
@@ -98,62 +127,133 @@ class StepAction(Action):
     ) -> None:
         if not all(map(callable, (function, compensation))):
             raise misuse(TypeError("saga.step and its compensate= take functions, not what they have returned"))
+        is_declared_safe = bool(keywords.pop("idempotent_compensation", False))
         options, shared = divide_keywords(function, len(arguments), keywords)
         super().__init__(context, sagas, options.name or describe_function(function).name)
         if options.key is not BY_PLACE:
             mistake = "a later turn would get its recorded result although it was compensated. Remove key="
             raise misuse(TypeError(f"saga.step({self.name}, ...) cannot have a key: {mistake}"))
-        signature = describe_function(compensation)
-        if mismatch := binding_error(compensation, len(arguments), {*shared, *["token"] * signature.wants_token}):
-            raise misuse(
-                TypeError(f"compensate={signature.name} must take the same arguments as step {self.name}: {mismatch}")
-            )
-        self._step: Callable[[], Awaitable[Any]] = partial(context.step, function, *arguments, **keywords)
+        self._compensation = StepCompensation(self.name, compensation, options, is_declared_safe=is_declared_safe)
+        self._compensation.check(len(arguments), shared)
+        self._saved = SavedArguments(arguments, shared)
+        self._function = function
+        self._options = {name: value for name, value in keywords.items() if name not in shared}
         self._has_own_retry = options.retry is not None
-        self._did_nothing = False
+        self._outcome: FinishedStep | None = None
+        """Set by `examine`, if it has one."""
+        sagas.variables.note(compensation)
 
-        # `Context.step` could take these for its own options.
-        if ambiguous := {name: shared.pop(name) for name in OPTION_NAMES if name in shared}:
-            compensation = partial(compensation, **ambiguous)
-        self._compensation: Callable[[], Awaitable[Any]] = partial(
-            cast("Callable[..., Awaitable[Any]]", context.step),
-            compensation,
-            *arguments,
-            idempotent=signature.look_up is None,  # a transaction is resolved instead
-            retry=ENDLESS,
-            intent=options.intent,
-            diverged="replay" if options.diverged == "replay" else REFUSE,
-            **shared,
-        )
+    @property
+    def _call(self) -> StepCall | None:
+        call = None if self._operation is None else cast("StepCall", self._operation.call)
+        return None if call is None or call.traits is None else call
+
+    @property
+    def position(self) -> Position | None:
+        return None if self._call is None else self._call.position
 
     async def perform(self) -> Any:  # noqa: ANN401 - the step's own
         try:
-            pending = self._step()
-        except Exception:
-            self._did_nothing = True
-            raise
-        try:
-            return await self._watched(pending)
+            # The handler may have changed them since, if it has left the step to another task.
+            arguments, shared = self._saved.restore(self._saved.stored)
+            pending = self._context.step(self._function, *arguments, **shared, **self._options)
+            return await self._watched(pending, self._starts)
         except Exception as error:
-            self._did_nothing = rules.step_did_nothing(error, self._entry())
-            if self._has_own_retry and not isinstance(error, SnapshotError):
+            self.errors.append(error)
+            if self._has_own_retry and self._operation is not None and not isinstance(error, SnapshotError):
                 self._sagas.given_up.append(error)
             raise
 
-    async def may_have_happened(self) -> bool:
-        # Whether a cancelled step had started can differ in a replay, so that does not count.
-        return not self._did_nothing
+    def _starts(self, operation: Operation) -> None:
+        self._operation = operation
+        call = cast("StepCall", operation.call)
+        call.action_arguments = self._saved.stored
+        call.restore_arguments = self._saved.restore
 
-    async def compensate(self) -> None:
-        own = self._operations[0].call if self._operations else None
-        await self._watched(self._compensation())
-        steps = self._context.host.steps
-        if own is not None and own.position_id and steps is not None:
-            steps.release(self._run.records.step_ids.get(own.position, own.position_id))
-            self._run.failures.record_compensated(own)
+    def did_nothing(self) -> bool | None:
+        call = self._call
+        if call is None:
+            return None
+        if (outcome := self._entry(self._operation)) is not None:
+            evidence = self._evidence_of(call, outcome, follows_old_rule=False)
+            return not (took_effect(outcome) or evidence.follows_doubt or evidence.has_acted_inside)
+        if any(isinstance(error, NotDone) for error in self.errors) and not self._sagas.has_acted_inside(call):
+            return True  # after an attempt in doubt, the handler gets another error
+        return False if call.position in self._run.calls.started or self._was_claimed(call) else None
+
+    def _was_claimed(self, call: StepCall) -> bool:
+        return call.position in self._run.records.earlier.open_arguments
+
+    async def examine(self, *, follows_old_rule: bool) -> Evidence:
+        call = self._call
+        if call is None:
+            return Evidence(Record.NONE)
+        self._outcome = self._entry(self._operation)
+        if self._outcome is None:
+            # The handler has stopped waiting, so only the effect ledger knows the rest.
+            steps = cast("StepRunner", self._context.host.steps)
+            entry = await steps.entry(self._token(call))
+            if entry is None or not entry.ended:
+                record = Record.NONE if entry is None else _RECORD_OF_CLAIM[entry.state]
+                is_unknown = bool(self._context.host.unreachable_ledgers or steps.dispatcher.gaps.open)
+                return Evidence(
+                    record,
+                    b"" if entry is None else entry.payload,
+                    has_acted_inside=self._sagas.has_acted_inside(call),
+                    may_lack_record=is_unknown,
+                    follows_old_rule=follows_old_rule,
+                )
+            self._outcome = finished_of(entry)
+        return self._evidence_of(call, self._outcome, follows_old_rule=follows_old_rule)
+
+    def _evidence_of(self, call: StepCall, outcome: FinishedStep, *, follows_old_rule: bool) -> Evidence:
+        if took_effect(outcome):
+            return Evidence(Record.DONE, outcome.action_arguments)
+        return Evidence(
+            Record.REFUSED,
+            outcome.action_arguments,
+            has_acted_inside=self._sagas.has_acted_inside(call),
+            follows_doubt=bool(outcome.result) and is_refusal_after_doubt(decode_error(outcome.result)),
+            follows_old_rule=follows_old_rule,
+        )
+
+    def _token(self, call: StepCall) -> str:
+        return call.token or self._run.records.step_ids.get(call.position) or self._sagas.token_at(call.position)
+
+    def _result(self, call: StepCall) -> object:
+        if self._outcome is None or self._outcome.state != State.DONE:
+            return None
+        result = outcome_of(self._outcome, call.result, self._context.self_id)
+        return result if call.codec is None else call.codec.decode(result)
+
+    async def compensate(self, stored: bytes) -> None:
+        call = self._call
+        assert call is not None, "only a step with a position is compensated"
+        context = self._context
+        token = self._token(call)
+        self._sagas.variables.check(self._compensation.function)
+        pending = self._compensation.start(
+            context,
+            self._saved.restore(stored),
+            token=token,
+            result=partial(self._result, call),
+            # Release 0.8.0 has required every compensation to be idempotent.
+            is_idempotent=call.idempotent or began_before_upgrade(context),
+        )
+        try:
+            await self._watched(pending, self._compensations.append)
+        except StepFailed:
+            outcome = self._entry(self._compensations[-1])
+            if outcome is None or not took_effect(outcome):  # otherwise only its result is lost
+                raise
+        cast("StepRunner", context.host.steps).release(token)
+        self._run.failures.record_compensated(call)
 
 
-class CallAction(Action):
+_RECORD_OF_CLAIM = {State.CLAIMED: Record.OPEN, State.RELEASED: Record.RELEASED}
+
+
+class CallAction(LiveAction):
     """A `Saga.call`."""
 
     def __init__(
@@ -166,46 +266,71 @@ class CallAction(Action):
             )
         self._target = agent_id(target)
         context.encode_input(target, compensation)
-        self._message = message
-        self._compensation = compensation
+        self._message = SavedArguments((message,), {})
+        self._saved = SavedArguments((compensation,), {})
         self._answer = answer
         self._reply: asyncio.Future[Any] | None = None
 
+    @property
+    def position(self) -> Position | None:
+        return None if self._operation is None else _journal_position(self._operation)
+
     async def perform(self) -> Any:  # noqa: ANN401 - the callee's own
-        pending = self._context.call(self._target, self._message, answer=self._answer, timeout=None)
+        (message,), _ = self._message.restore(b"")
+        pending = self._context.call(self._target, message, answer=self._answer, timeout=None)
         # Only the answer shows whether the callee has committed, so the call outlives a cancelled wait.
-        self._reply = asyncio.ensure_future(self._watched(pending))
+        self._reply = asyncio.ensure_future(self._watched(pending, self._starts))
         self._reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
         await asyncio.wait({self._reply})
-        return self._reply.result()
+        try:
+            return self._reply.result()
+        except Exception as error:
+            self.errors.append(error)
+            raise
 
-    async def may_have_happened(self) -> bool:
+    def _starts(self, operation: Operation) -> None:
+        self._operation = operation
+        operation.action_arguments = self._saved.stored
+
+    def did_nothing(self) -> bool | None:
+        entry = self._entry(self._operation)
+        if entry is None:
+            return None
+        answer = decode_note(entry.result).answer
+        return answer is not None and rules.has_acted(answer) is False
+
+    async def examine(self, *, follows_old_rule: bool) -> Evidence:
         if self._reply is not None and not self._reply.done():
-            if self._context.cancelled and self._entry() is None:
+            if self._context.cancelled and self._entry(self._operation) is None:
                 self._reply.cancel()  # the cancellation has held it back, and waiting for it would release it
             await asyncio.wait({self._reply})
+        position = self.position
+        request = None if position is None else self._run.history.requests.get(position[3])
+        arguments = b"" if request is None else request.action_arguments
         # The journal decides, and not the reply. After a rollback the callee may commit although an error is replayed.
-        while (entry := self._entry()) is not None:
+        while (entry := self._entry(self._operation)) is not None:
             note = decode_note(entry.result)
             if note.answer is None:
                 await self._caller.wait_for_answer(self._context, entry, note.since, None)
-            elif (has_committed := rules.has_committed(note.answer)) is not None:
+            elif (has_acted := rules.has_acted(note.answer)) is not None:
                 # After a rollback, a cancellation may overtake a request that had been handled.
-                self._run.report_reply(entry.position, bytes([has_committed]))
-                return has_committed
+                self._run.report_reply(entry.position, bytes([has_acted]))
+                record = Record.DONE if note.answer.value else Record.REFUSED
+                return Evidence(record, arguments, has_acted_inside=has_acted, follows_old_rule=follows_old_rule)
             else:
                 raise CallFailed(failure_message(self._target, entry.key, note.answer.reason))
-        # The request has never left, or a handler that restarted after its commit has got the recorded reply.
-        return self._reply is not None and not self._reply.cancelled() and self._reply.exception() is None
+        return Evidence(Record.NONE)  # the request has never left
 
-    async def compensate(self) -> None:
+    async def compensate(self, stored: bytes) -> None:
+        (message,), _ = self._saved.restore(stored)
         settings = CallSettings(None, None, REFUSE, is_compensation=True)
         while True:
             try:
-                await self._watched(self._caller.call(self._context, self._target, self._compensation, settings))
+                pending = self._caller.call(self._context, self._target, message, settings)
+                await self._watched(pending, self._compensations.append)
             except Exception as error:
                 # An answer is final. So a retry gets past the refusals of earlier runs only with a new request.
-                if not (rules.is_refusal(error) and self._operations[-1].sent):
+                if not (rules.is_refusal(error) and self._compensations[-1].sent):
                     raise
             else:
                 return
@@ -220,7 +345,3 @@ def _journal_position(operation: Operation) -> Position:
         return operation.call.position
     assert operation.request is not None, "an action is a step or a call"
     return CALL, operation.request.type, 0, operation.request.id
-
-
-def _step_around(entry: FinishedStep) -> str | None:
-    return (entry.shown if entry.kind == CALL else step_around(entry.name)) or None

@@ -1,16 +1,16 @@
-"""Drives one saga block. `participant.agents.sagas.rules` says how it can end.
+"""Drives one saga block. `participant.agents.sagas.rules` says how it can end, and the saga machine what it undoes.
 
 A compensation goes through three phases, in a task of its own that no cancellation reaches:
     1. The block's other branches are cancelled, since ``gather`` leaves them running.
     2. The attempts that are still running end, so that no compensation overtakes the request that it undoes.
-    3. The actions are compensated, last first. One that is refused ends this, because the earlier ones may be its
-       precondition: a budget must stay reserved while its order stands.
+    3. The saga machine has the actions examined and compensated, one at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -20,12 +20,15 @@ from participant.agents.calls.errors import Rejected
 from participant.agents.hosting.cancelling import COMPENSATION_LANE
 from participant.agents.replay.history import LIMIT
 from participant.agents.replay.lanes import LANE, Lane
-from participant.agents.sagas import rules
+from participant.agents.sagas import machine, rules
+from participant.agents.sagas.arguments import CannotCompensate
 from participant.agents.sagas.saga import Saga
-from participant.agents.steps.rules import IN_STEP, TurnSteps
+from participant.agents.sagas.stored import listed
+from participant.agents.steps.rules import IN_COMPENSATION, IN_STEP, TurnSteps
 from participant.effects.entries import Kind
+from participant.legacy.waivers import began_before_upgrade
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.sagas.actions import Action, CallAction, StepAction
+from participant.runtime.execution.sagas.actions import CallAction, LiveAction, StepAction
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from protocol.errors import describe
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from protocol.epochs.journal import Position
+
+log = logging.getLogger("cleancut.participant.turns")
 
 _INNERMOST: Final[ContextVar[Block | None]] = ContextVar("cleancut saga", default=None)
 """Tasks inherit it, so a block in a branch of another block is nested too."""
@@ -58,14 +63,13 @@ class Block(Saga):
         self._outer: Block | None = None
         self._inner: dict[Block, None] = {}
         """The open blocks directly inside this one."""
-        self._actions: list[Action] = []
-        self._unawaited: dict[Action, Coroutine[Any, Any, Any]] = {}
+        self._unawaited: dict[LiveAction, Coroutine[Any, Any, Any]] = {}
         self._awaiting: dict[asyncio.Task[Any], asyncio.Future[None]] = {}
         """The tasks that await an action. Each future resolves when its task has stopped doing so."""
 
     @property
     def has_actions(self) -> bool:
-        return bool(self._actions)
+        return self._sagas.machine.has_actions(self._lane)
 
     def cancel(self) -> asyncio.Future[None]:
         if not self._left.done():
@@ -128,21 +132,20 @@ class Block(Saga):
             "Await its steps and calls inside `async with ctx.saga() as saga:`"
         )
 
-    def _prepare(self, action: Action) -> Coroutine[Any, Any, Any]:
+    def _prepare(self, action: LiveAction) -> Coroutine[Any, Any, Any]:
         coroutine = self._unawaited[action] = self._perform(action)
         return coroutine
 
-    async def _perform(self, action: Action) -> Any:  # noqa: ANN401 - the step's or the callee's own
+    async def _perform(self, action: LiveAction) -> Any:  # noqa: ANN401 - the step's or the callee's own
         self._unawaited.pop(action, None)
         self._check_open()
-        self._sagas.action_count += 1
-        action.number = self._sagas.action_count
-        self._actions.append(action)
+        number = self._sagas.action_starts(self._lane, action)
         task = _current_task()
         stopped = self._awaiting[task] = task.get_loop().create_future()
         try:
             return await action.perform()
         finally:
+            self._sagas.action_ended(number)
             del self._awaiting[task]
             _resolve(stopped)
 
@@ -174,8 +177,15 @@ class Block(Saga):
             raise asyncio.CancelledError
         later_cancellation = await self._compensate_despite_cancellations(error)
         if isinstance(error, Exception):
-            raise later_cancellation or rules.rejection_for(error)
+            raise later_cancellation or self._rejection_for(error)
         raise error
+
+    def _rejection_for(self, error: Exception) -> Rejected:
+        rejected = rules.rejection_for(error, self._sagas.action_that_raised(error))
+        if rejected.__cause__ is error and not self._sagas.was_compensating(self._lane):
+            # Its text hides the cause, and a caller gets nothing else.
+            log.warning("agent %s: a saga was compensated after %s", self._context.self_id, rules.describe_cause(error))
+        return rejected
 
     async def _cause_of_earlier_run(self) -> BaseException:
         """Return why a block ends whose body has completed this time, although its compensations have begun."""
@@ -204,13 +214,14 @@ class Block(Saga):
         )
 
     def _was_compensated_before(self) -> bool:
-        return bool(self._actions) and self._run.records.exist and self._lane in self._sagas.recorded_lanes
+        return self.has_actions and self._sagas.was_compensating(self._lane)
 
     def _complete(self) -> None:
         self._has_completed = True
         del self._sagas.open[self]
-        if self._outer is not None and self._outer in self._sagas.open:
-            self._outer._actions += self._actions  # noqa: SLF001 - a block, too
+        outer = self._outer
+        outer_lane = outer._lane if outer is not None and outer in self._sagas.open else None  # noqa: SLF001 - a block, too
+        self._sagas.apply(machine.Completed(self._lane, outer_lane))
 
     def _is_final(self, error: BaseException) -> bool:
         of_steps = [raised for raised, position in self._run.attempt.raised if position[0] == Kind.STEP]
@@ -261,36 +272,48 @@ class Block(Saga):
 
     async def _compensate(self, branches: list[asyncio.Future[None]], causes: set[Position], why: str) -> None:
         LANE.set(Lane(self._lane))
+        IN_COMPENSATION.set(True)
         context = self._context
+        sagas = self._sagas
         if branches:
             await asyncio.wait(branches)
-        if self._actions and context.host.steps is not None:
+        if self.has_actions and context.host.steps is not None:
             await context.host.steps.wait_for_given_up(context.self_id)
-        self._actions.sort(key=lambda action: action.number)
         names: list[str] = []
-        while self._actions:
-            action = self._actions[-1]
-            if await action.may_have_happened():
-                self._sagas.make_final(causes)
+        order = sagas.apply(machine.Aborted(self._lane))
+        while not isinstance(order, machine.Finish):
+            assert isinstance(order, machine.Examine | machine.Compensate), "a stop has raised"
+            action = sagas.actions[order.number]
+            if isinstance(order, machine.Examine):
+                follows_old_rule = sagas.was_compensating(self._lane) and began_before_upgrade(context)
+                evidence = await action.examine(follows_old_rule=follows_old_rule)
+                order = sagas.apply(machine.Examined(self._lane, action.position, evidence))
+            else:
+                sagas.make_final(causes)
                 names.append(action.name)
-                self._run.failures.record_saga(self._lane, rules.listed(names), COMPENSATING, why)
-                await self._compensate_or_fail(action, why)
-            self._sagas.compensated.update(action.positions())
-            self._actions.pop()
+                self._run.failures.record_saga(self._lane, listed(names), COMPENSATING, why)
+                await self._compensate_or_fail(action, order.arguments, why)
+                order = sagas.apply(machine.Compensated(self._lane, action.compensation_positions, action.step_ids))
         if names:
-            self._run.failures.record_saga(self._lane, rules.listed(names), COMPENSATED, why)
+            self._run.failures.record_saga(self._lane, listed(names), COMPENSATED, why)
 
-    async def _compensate_or_fail(self, action: Action, why: str) -> None:
+    async def _compensate_or_fail(self, action: LiveAction, arguments: bytes, why: str) -> None:
         try:
-            await action.compensate()
+            await action.compensate(arguments)
         except Exception as error:
-            if not rules.is_refusal(error):
+            if isinstance(error, CannotCompensate):
+                problem = f"{action.name} cannot be undone: {error}"
+            elif rules.is_refusal(error):
+                problem = f"The compensation raised {describe(error)}"
+            else:
                 raise
-            standing = rules.listed([action.name for action in reversed(self._actions)])
+            stop = self._sagas.apply(machine.Refused(self._lane))
+            assert isinstance(stop, machine.Stop), "that event has no other effect"
+            standing = listed(stop.standing)
             self._run.failures.record_saga(self._lane, standing, "failed", why)
             raise rules.CompensationFailed(
-                f"a saga has not compensated {standing}. Fix the cause, and retry the message. The compensation "
-                f"raised {describe(error)}. The saga had ended after: {why}"
+                f"a saga has not compensated {standing}. Fix the cause, and retry the message. {problem}. "
+                f"The saga had ended after: {why}"
             ) from error
 
 

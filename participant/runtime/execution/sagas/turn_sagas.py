@@ -8,20 +8,28 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from participant.agents.calls.answers import rejection_in
+from participant.agents.failures.failed_steps import round_of
 from participant.agents.failures.policies import Unhandled
-from participant.agents.failures.side_effects import describe_effects
+from participant.agents.failures.side_effects import describe_effects, side_effects
+from participant.agents.sagas.compensation import SharedVariables
+from participant.agents.sagas.machine import Ended, Loaded, SagaMachine, Started, Store
 from participant.agents.sagas.rules import CompensationFailed, describe_cause, is_refusal, unreached_effects
+from participant.agents.sagas.stored import compensated_positions, decode_action, encode_action, nested_in, parents_of
 from participant.state.strict import StrictError
 from protocol.errors import is_misuse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from participant.agents.sagas.machine import Event, Order
+    from participant.agents.steps.rules import StepCall
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
+    from participant.runtime.execution.sagas.actions import LiveAction
+    from participant.runtime.execution.steps.runner import StepRunner
     from protocol.epochs.journal import Position
 
 
@@ -45,8 +53,12 @@ class TurnSagas:
         self._run = run
         self._context = run.context
         self.open: dict[OpenBlock, None] = {}
-        self.action_count = 0
-        self.compensated: set[Position] = set()
+        self.machine = SagaMachine()
+        self.actions: list[LiveAction] = []
+        """By number."""
+        self.variables = SharedVariables()
+        self._has_loaded = False
+        self._last_request_id = b""
         self.given_up: list[Exception] = []
         """The errors of actions whose own ``retry=`` has run out."""
         self.watchers: dict[object, Callable[[Operation], None]] = {}
@@ -71,8 +83,94 @@ class TurnSagas:
     def owes_compensation(self) -> bool:
         return self._failure is not None or any(block.has_actions for block in self.open)
 
+    # --- driving the machine ------------------------------------------------------------------------------------------
+
+    def apply(self, event: Event) -> Order | None:
+        """Report an event, and store what the machine wants stored. Return its order, if it has one."""
+        history = self._run.sequencer.history
+        if history is not None and not self._has_loaded:
+            self._has_loaded = True
+            self.machine.step(Loaded(map(decode_action, history.actions.values())))
+        for effect in self.machine.step(event):
+            if not isinstance(effect, Store):
+                return effect
+            assert history is not None, "only a run with its history has positions"
+            history.record_action(effect.action.position, encode_action(effect.action), is_urgent=effect.is_urgent)
+        return None
+
+    def action_starts(self, block: str, action: LiveAction) -> int:
+        """Add an action to a block, and return its number."""
+        run = self._run
+        history = run.sequencer.history
+        if history is not None and run.last_request_id != self._last_request_id:
+            self._last_request_id = run.last_request_id
+            if not history.ahead:
+                # After a rollback, the replay must get the same replies to come to this action.
+                history.record_saga_after_reply()
+        self.actions.append(action)
+        self.apply(Started(block, len(self.actions) - 1, action.name))
+        return len(self.actions) - 1
+
+    def action_ended(self, number: int) -> None:
+        """Note what is known of an action for which the handler no longer waits."""
+        action = self.actions[number]
+        if self._run.is_closed or (did_nothing := action.did_nothing()) is None:
+            return
+        assert action.position is not None, "it has a record"
+        self.apply(Ended(number, action.position, did_nothing))
+
+    def action_that_raised(self, error: BaseException) -> str:
+        """Name the action from which an error comes, or the first of a group. Return "" if none has raised it."""
+        if isinstance(error, BaseExceptionGroup):
+            return next(filter(None, map(self.action_that_raised, error.exceptions)), "")
+        return next((action.name for action in reversed(self.actions) if error in action.errors), "")
+
+    # --- steps inside steps -------------------------------------------------------------------------------------------
+
+    @property
+    def compensated(self) -> Collection[Position]:
+        if not self.machine.compensated:
+            return ()
+        return compensated_positions(self.machine.compensated, self._parents(), self._first_token_at)
+
+    def has_acted_inside(self, call: StepCall) -> bool:
+        """Whether a side effect inside a step stands."""
+        step_id = self.nesting_id(call)
+        if not (call.has_steps or step_id in self._run.nested.parent_ids):
+            return False
+        effects = side_effects(self._context.host, self._context.turn_id)
+        return not nested_in([step_id], self._parents(), self._first_token_at).isdisjoint(effects)
+
+    def nesting_id(self, call: StepCall) -> str:
+        """The id that scopes the steps inside a step. A call that has taken its record has none of its own."""
+        is_taken_over = call.token not in {"", call.position_id}
+        return call.nesting_id or (call.token if is_taken_over else self._first_token_at(call.position))
+
+    def token_at(self, position: Position) -> str:
+        """Derive the id of a step in its current round."""
+        journal = self._context.host.journals.get(self._context.turn_id, {})
+        return self._token_at(position, round_of(journal, position))
+
+    def _first_token_at(self, position: Position) -> str:
+        return self._token_at(position, 0)
+
+    def _token_at(self, position: Position, number: int) -> str:
+        host = self._context.host
+        return cast("StepRunner", host.steps).dispatcher.token_at(host, self._context, position, number)
+
+    def _parents(self) -> dict[Position, str]:
+        claimed = [(entry.kind.value, entry.name, entry.ordinal, entry.key) for entry in self._run.nested.entries]
+        journal = self._context.host.journals.get(self._context.turn_id, {})
+        return parents_of(journal.values(), [*claimed, *self._run.calls.started])
+
+    # --- the ends of blocks and of the turn ---------------------------------------------------------------------------
+
+    def was_compensating(self, block: str) -> bool:
+        """Whether an earlier run has begun to compensate a block."""
+        return self._run.records.exist and block in self._recorded_lanes
+
     @cached_property
-    def recorded_lanes(self) -> set[str]:
+    def _recorded_lanes(self) -> set[str]:
         """The lanes in which earlier runs have taken steps or made calls, without any suffix."""
         history = self._run.history_or_postpone()
         lanes = (*(call.traits.lane for call in history.calls), *(call.lane for call in history.requests.values()))

@@ -30,7 +30,15 @@ from participant.agents.steps.courses import at_end
 from participant.agents.steps.errors import decode_error
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.options import StepOptions, ask_call, step_call
-from participant.agents.steps.rules import AskCall, Call, StepCall, StepUndecided, TurnSteps, outcome_of
+from participant.agents.steps.rules import (
+    IN_COMPENSATION,
+    AskCall,
+    Call,
+    StepCall,
+    StepUndecided,
+    TurnSteps,
+    outcome_of,
+)
 from participant.agents.steps.table import (
     COPYING,
     Ask,
@@ -213,6 +221,7 @@ class Dispatcher:
                 call.course.how = IN_DOUBT
             raise
         finally:
+            call.token = state.token
             try:
                 if host.files is not None and isinstance(call, StepCall):
                     await host.files.manager.steps.leave(context, call)
@@ -412,6 +421,7 @@ class Dispatcher:
                 # It was done at another participant. A decision about it needs an entry here.
                 fields = {name: getattr(outcome, name) for name in ("name", "ordinal", "key", "intent", "shown")}
                 template = self._ledger.new_entry(host.id, context, call, token)
+                template.payload = outcome.action_arguments
                 if outcome.state == State.RESULT_LOST:
                     template.reason = outcome.reason
                 traits = msgspec.msgpack.encode(record.traits)
@@ -474,9 +484,10 @@ class Dispatcher:
             case Resolve(claim):
                 # The turn joined a step that was started with other arguments. That step's task will resolve it.
                 await self._execute(state, Do(claim.token))
-            case Copy(token, result, notes):
+            case Copy(token, result, notes, action_arguments):
                 entry = self._ledger.new_entry(state.host.id, state.context, call, token)
                 entry.reason = notes
+                entry.payload = action_arguments or entry.payload
                 state.claimed = Known(await self._copy_result(entry, result))
             case Move():
                 self._move(state, verdict)
@@ -734,6 +745,7 @@ class Dispatcher:
         entry = ledger.new_entry(state.host.id, state.context, state.call, token)
         entry.intent = outcome.intent
         entry.shown = outcome.shown
+        entry.payload = outcome.action_arguments
         if (traits := state.call.traits) is not None:
             entry.traits = msgspec.msgpack.encode(msgspec.structs.replace(traits, identity=outcome.identity))
         entry.claim_id = COPYING
@@ -877,7 +889,7 @@ class Dispatcher:
             if state.run.records.exist and not (call.harmless or call.key or call.declares_intent):
                 state.run.records.correct_record(call, outcome)
             calls.result_bytes += len(outcome.result)
-            if calls.result_bytes > TURN_RESULTS_BYTES_MAX:
+            if calls.result_bytes > TURN_RESULTS_BYTES_MAX and not IN_COMPENSATION.get():
                 raise LimitExceeded(
                     f"agent {host.id}: with step {call.name} the results of this turn have more than "
                     f"{TURN_RESULTS_BYTES_MAX} bytes. {SPLIT_THE_TURN}"

@@ -212,7 +212,7 @@ class LedgerClient:
             ordinal=call.ordinal,
             intent=call.intent,
             shown=call.shown,
-            payload=b"",
+            payload=call.action_arguments,
             participant=fence.participant,
             incarnation=fence.incarnation,
             session=fence.session,

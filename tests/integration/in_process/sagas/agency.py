@@ -31,6 +31,8 @@ class Agency:
     tokens: defaultdict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     """The key of each request, by service."""
     outcomes: list[str] = field(default_factory=list)
+    budget_pause: float = 0
+    """For how many seconds the budget sleeps before it reserves."""
     program: object = None
     _served: set[str] = field(default_factory=set)
 
@@ -96,6 +98,8 @@ class Budget(Agent, kind="budget"):
 
     @handler
     async def on_reserve(self, ctx: Context, reserve: Reserve) -> int:
+        if agency.budget_pause:
+            await ctx.sleep(agency.budget_pause)
         await agency.serve("reserve", "budget", ctx.message_id.hex())
         self.reserved += reserve.cents
         return self.reserved

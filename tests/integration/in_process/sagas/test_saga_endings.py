@@ -12,7 +12,7 @@ from tests.support.accounts import alerts_of
 from tests.support.waiting import until
 
 TWICE = Retry(attempts=2, backoff=Backoff(first=1))
-FULL = "rejected: the saga was compensated after StepFailed: full"
+COMPENSATED = "rejected: the request could not be completed, and was undone"
 BOOKED = ["reserve budget", "book car", "book hotel"]
 UNDONE = ["cancel hotel", "cancel car", "release budget"]
 
@@ -42,7 +42,7 @@ async def test_a_failed_step_compensates_the_others_last_first(form, tmp_path, c
         assert not trip.failure
         (record,) = (step for step in await trip.history() if step.kind == "saga")
     assert agency.log == [*BOOKED, *UNDONE]
-    assert agency.outcomes == [FULL]
+    assert agency.outcomes == [COMPENSATED]
     assert record.name == "book, book, Reserve to budget/it"
     assert (record.state, record.reason) == ("compensated", "StepFailed: full")
     assert "state does not show" not in caplog.text
@@ -109,7 +109,7 @@ async def test_a_step_whose_own_retries_run_out_is_compensated_and_no_longer_in_
         assert not any(step.how == "in-doubt" for step in await trip.history())
     assert agency.log == ["book car", "book flight", "cancel flight", "cancel car"]
     assert len(agency.tokens["book flight"]) == 2
-    assert agency.outcomes == ["rejected: the saga was compensated after ConnectionError: the answer is lost"]
+    assert agency.outcomes == [COMPENSATED]
 
 
 @pytest.mark.parametrize("crashes", ["never", "after the lost answer", "while compensating"])
@@ -128,7 +128,7 @@ async def test_a_refusal_after_a_lost_answer_is_compensated(form, tmp_path, cras
         del agency.errors["cancel flight"]
         await trip.cluster.advance(90)
     assert agency.log == [*BOOKED, "book flight", "cancel flight", *UNDONE]
-    assert agency.outcomes == [FULL]
+    assert agency.outcomes == [COMPENSATED]
 
 
 async def test_cancelling_a_turn_that_is_parked_compensates_its_step_in_doubt(form, tmp_path):
@@ -258,7 +258,7 @@ async def test_a_dead_letter_keeps_its_block_open_after_a_cancellation_until_it_
         if form == "workflow":  # a handler is still being retried, so it has compensated at once
             assert agency.log == BOOKED
             await trip.retry()
-    assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
+    assert agency.log == [*BOOKED, *UNDONE]
 
 
 async def fail_for_good(trip):
@@ -289,7 +289,7 @@ async def test_no_retry_completes_a_block_that_was_cancelled_as_a_dead_letter(tm
         await trip.cluster.advance(5)
         assert trip.cluster["budget/it"].reserved == 0
         assert not trip.failure
-    assert agency.log == [*BOOKED, "cancel flight", *UNDONE]
+    assert agency.log == [*BOOKED, *UNDONE]
     assert agency.outcomes == ["cancelled"]
 
 
@@ -329,7 +329,7 @@ async def test_a_deadline_inside_the_block_is_final(form, tmp_path):
         await until(lambda: agency.outcomes)
         assert not trip.failure
     assert agency.log == ["book car", "cancel car"]
-    assert agency.outcomes == ["rejected: the saga was compensated after TimeoutError"]
+    assert agency.outcomes == [COMPENSATED]
 
 
 async def test_no_retry_continues_a_block_that_a_deadline_around_it_has_compensated(form, tmp_path):
@@ -346,7 +346,7 @@ async def test_no_retry_continues_a_block_that_a_deadline_around_it_has_compensa
         await trip.retry(confirm=True)
         await until(lambda: trip.failure)
         assert "TimeoutError" in trip.failure
-    assert agency.log == ["book car", "cancel flight", "cancel car"]
+    assert agency.log == ["book car", "cancel car"]
 
 
 async def test_a_block_stays_compensated_when_a_retry_avoids_its_error(form, tmp_path):
@@ -540,8 +540,8 @@ async def test_a_failing_branch_ends_the_retries_of_another_and_waits_for_a_thir
         answers.set()
         del agency.errors["book hotel"]
         await trip.cluster.advance(30)
-    assert agency.log == ["book car", "cancel hotel", "cancel car"]
-    assert agency.outcomes == [FULL]
+    assert agency.log == ["book car", "cancel car"]
+    assert agency.outcomes == [COMPENSATED]
 
 
 @TOGETHER

@@ -34,11 +34,12 @@ def test_a_steps_timeout_is_final_only_once_its_own_retries_have_run_out():
     [({"value": b"\xc0"}, True), ({"error": b"no"}, False), ({"reason": CANCELLED}, False), ({"reason": "bug"}, None)],
 )
 def test_an_answer_shows_whether_its_callee_has_committed(fields, expected):
-    assert rules.has_committed(Answer(b"id", "Reserve", **fields)) is expected
+    assert rules.has_acted(Answer(b"id", "Reserve", **fields)) is expected
 
 
-def test_a_group_is_rejected_with_its_members_as_the_reason():
+def test_a_rejection_hides_its_cause_and_names_the_action():
     group = ExceptionGroup("", [StepFailed("full"), OUTAGE])
-    rejected = rules.rejection_for(group)
-    assert str(rejected) == "the saga was compensated after StepFailed: full and ConnectionError: down"
+    rejected = rules.rejection_for(group, "book")
+    assert (str(rejected), rejected.action) == ("the request could not be completed, and was undone", "book")
+    assert rules.describe_cause(group) == "StepFailed: full and ConnectionError: down"
     assert rejected.__cause__ is group

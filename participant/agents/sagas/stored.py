@@ -1,0 +1,132 @@
+"""What a turn stores about the actions of its sagas, and what can be read from that without a run. No I/O.
+
+An action is stored in two parts:
+    * Its arguments are in its claim in the effect ledger, or in the record of its request. So they are durable before
+      it starts, and are replaced exactly if that claim is released.
+    * Its `Action` is in the replay history, which no rollback reverts.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from enum import StrEnum
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from participant.agents.replay.history import actions_in
+from participant.effects.entries import Kind, step_around
+from protocol.calls import CALL
+from protocol.epochs.journal import Position
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Mapping
+
+    from participant.agents.hosting.host import AgentHost
+    from protocol.epochs.journal import FinishedStep
+
+_NAMED_MAX: Final = 8
+
+
+class Phase(StrEnum):
+    """How far an action has come. The values are stored."""
+
+    OPEN = "open"
+    """It may have happened, and its block has not ended."""
+    NOT_DONE = "not-done"
+    """It has certainly done nothing."""
+    KEPT = "kept"
+    """Its outermost block has completed."""
+    COMPENSATING = "compensating"
+    COMPENSATED = "compensated"
+
+
+class Action(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One step or call of a saga. Only append fields."""
+
+    position: Position
+    """Its position in the journal."""
+    name: str
+    phase: Phase
+    arguments: bytes = b""
+    """Set once it is being compensated, since its claim may be released or pruned from then on."""
+    compensation: tuple[Position, ...] = ()
+    """The positions of its compensation. A call that was refused and retried has several."""
+    step_ids: tuple[str, ...] = ()
+    """Once it is compensated: the ids that scope the steps inside it and inside its compensation."""
+
+    @property
+    def stands(self) -> bool:
+        """Whether its block has yet to complete it or to compensate it."""
+        return self.phase in {Phase.OPEN, Phase.COMPENSATING}
+
+
+encode_action: Final = msgspec.msgpack.Encoder().encode
+decode_action: Final = msgspec.msgpack.Decoder(Action).decode
+
+
+def stored_actions(journal: Iterable[FinishedStep]) -> list[Action]:
+    """The actions in the journal of a turn or a dead letter, oldest first."""
+    return [decode_action(action) for action in actions_in(journal).values()]
+
+
+def standing_names(journal: Iterable[FinishedStep]) -> list[str]:
+    """Name the actions that stand although their block has not completed, last first."""
+    return [action.name for action in reversed(stored_actions(journal)) if action.stands]
+
+
+def compensated_in(
+    host: AgentHost, turn_id: bytes, journal: Collection[FinishedStep], unfinished: Iterable[Position] = ()
+) -> set[Position]:
+    """`compensated_positions` for a turn that is not running. `unfinished` are its steps without an outcome."""
+    steps = host.steps
+    if steps is None or not (actions := stored_actions(journal)):
+        return set()
+    parents = parents_of(journal, unfinished)
+    return compensated_positions(actions, parents, lambda step: steps.token_of(host.lineage, turn_id, step, 0))
+
+
+def compensated_positions(
+    actions: Iterable[Action], parents: Mapping[Position, str], id_of: Callable[[Position], str]
+) -> set[Position]:
+    """Return the compensated actions and their compensations, with all that is nested in either.
+
+    Args:
+        actions: The actions of a turn.
+        parents: See `parents_of`.
+        id_of: Derives the id of a nested step.
+    """
+    compensated = [action for action in actions if action.phase is Phase.COMPENSATED]
+    own = {position for action in compensated for position in (action.position, *action.compensation)}
+    step_ids = [step_id for action in compensated for step_id in action.step_ids]
+    return own | nested_in(step_ids, parents, id_of)
+
+
+def parents_of(journal: Iterable[FinishedStep], unfinished: Iterable[Position] = ()) -> dict[Position, str]:
+    """Map the nested steps and calls of a turn to the id of their enclosing step."""
+    parents = {position: step_around(position[1]) for position in unfinished}
+    for entry in journal:
+        parents[entry.position] = entry.shown if entry.kind == CALL else step_around(entry.name)
+    return {position: parent for position, parent in parents.items() if parent}
+
+
+def nested_in(
+    step_ids: Collection[str], parents: Mapping[Position, str], id_of: Callable[[Position], str]
+) -> set[Position]:
+    """Return all that is inside these steps, at any depth."""
+    children: defaultdict[str, list[Position]] = defaultdict(list)
+    for position, parent in parents.items():
+        children[parent].append(position)
+    nested: set[Position] = set()
+    waiting = list(step_ids)
+    while waiting:
+        inside = children.pop(waiting.pop(), ())
+        nested.update(inside)
+        waiting += (id_of(position) for position in inside if position[0] == Kind.STEP)
+    return nested
+
+
+def listed(names: list[str]) -> str:
+    """For example ``pay, place_order``."""
+    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
+    return ", ".join(names[:_NAMED_MAX]) + more
