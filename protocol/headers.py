@@ -35,6 +35,8 @@ CLEANUP: Final = ("after cancellation", "")
 REPEATED: Final = ("repeated for a saga", "")
 """The header of a call that a saga needs again after a rollback, and of the calls that it causes. Cancelling their task
 does not affect them. It means nothing on other messages."""
+ENDED: Final = ("ended without cleanup", "")
+"""The header of a cancellation that stands for an operator's end of a turn. No handler runs for its message."""
 PRIORITY: Final = "caller priority"
 """The header of a call whose turn has a priority other than 0. It means nothing on other messages."""
 RENUMBERED: Final = "renumbered batch"

@@ -70,7 +70,7 @@ class EffectBackend(Protocol):
         ...
 
     async def settle(self, token: str, fence: FencingToken, state: State, *, result: bytes = b"") -> Claimed | Known:
-        """Record an operator's decision (`EffectLedger.settle`). Accept ``reason`` too, to record who made it."""
+        """Record an operator's decision (`EffectLedger.settle`). Accept its ``reason`` and ``claim_id`` too."""
         ...
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:
@@ -141,12 +141,19 @@ class BaseEffects(ABC):
         return await self._decide("end", token, fence, rule)
 
     async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+        self,
+        token: str,
+        fence: FencingToken,
+        state: State,
+        *,
+        result: bytes = b"",
+        reason: str = "",
+        claim_id: bytes | None = None,
     ) -> Claimed | Known:
         """Record an operator's decision about a claim. `reason` names the operator."""
 
         def rule(ledger: EffectLedger) -> tuple[list[Change], Claimed | Known]:
-            return ledger.settle(token, fence, state, result=result, reason=reason, at=self._now())
+            return ledger.settle(token, fence, state, result=result, reason=reason, claim_id=claim_id, at=self._now())
 
         return await self._decide("settle", token, fence, rule)
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.effects.entries import LEFT_OVER, Entry, Kind, State, shown_call
+from participant.effects.parked import attempt_of
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
@@ -87,6 +88,8 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
     found: dict[str, Any] = {
         "cursor": str(cursor(entry)),  # its position in the list
         "token": entry.token,  # the step id, used to settle it
+        "attempt": attempt_of(entry, turn),  # pass it with a decision, which then applies only to what was shown
+        "called_again": entry.releases > 0,  # whether this attempt follows a decision that another did not happen
         "kind": entry.kind.value,  # step or question
         "agent": entry.agent,  # whose step it is
         "task": (entry.origin if turn is None else turn.message.origin) or None,  # its token; null: none is known
@@ -113,7 +116,7 @@ def shown_effect(entry: Entry, stands: str, turn: Parked | None = None, schema: 
         "unmatched": turn is not None and turn.unmatched,
         "gaps": entry.blocking_gaps,  # names of the gaps that alone keep it in doubt; empty for any other step
         "why": why,  # reason of the doubt, or of the failure
-        # JSON Schema of the result that a waiting turn wants; null if that is not known
+        # JSON Schema of the result; null if that is not known
         "result_schema": schema,
     }
     if entry.state is State.DONE:

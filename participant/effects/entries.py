@@ -166,6 +166,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """`Envelope.origin` of its turn's message; empty: it comes from no input, or data format 3 has written this."""
     order: bytes = b""
     """See `participant.agents.failures.turn_order`; empty: no turn waits for this entry after a rollback."""
+    releases: int = 0
+    """How often an operator has decided that an earlier claim of the step did not happen."""
 
     def __post_init__(self) -> None:
         if self.reason and not self.result:
@@ -175,6 +177,11 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     def notes(self) -> str:
         """See `FinishedStep.notes`."""
         return self.reason if self.state is State.DONE else ""
+
+    @property
+    def attempt(self) -> str:
+        """Identifies the claim. It changes before the function is called again after a doubt or a decision."""
+        return blake3(self.claim_id).hexdigest(length=4)
 
     @property
     def blocking_gaps(self) -> list[str]:

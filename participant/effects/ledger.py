@@ -204,6 +204,8 @@ class EffectLedger:
         if known is not None and known.state is not State.RELEASED:
             mine = known.state is State.CLAIMED and known.claim_id == entry.claim_id
             return changes, Claimed(known) if mine else Known(known)
+        if known is not None and (known.releases or known.settled):
+            entry = msgspec.structs.replace(entry, releases=known.releases + known.settled)
         put = Put(entry)
         self.apply(put)
         return [*changes, put], Claimed(self.entries[entry.token])
@@ -273,9 +275,19 @@ class EffectLedger:
         return [*changes, ended], Claimed(self.entries[token])
 
     def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = "", at: int
+        self,
+        token: str,
+        fence: FencingToken,
+        state: State,
+        *,
+        result: bytes = b"",
+        reason: str = "",
+        claim_id: bytes | None = None,
+        at: int,
     ) -> tuple[list[Change], Claimed | Known]:
         """Record an operator's decision on an unfinished claim: `DONE` with a result, or `RELEASED` (did not happen).
+
+        With `claim_id`, the decision applies only to that claim. A repeated one must not release the next attempt.
 
         Raises:
             FencedError: The fencing token is stale.
@@ -284,7 +296,7 @@ class EffectLedger:
         assert state in {State.DONE, State.RELEASED}, "a step is settled as done or released"
         changes = self._admitted(fence)
         entry = self._entry(token)
-        if entry.state is not State.CLAIMED:
+        if entry.state is not State.CLAIMED or claim_id not in {None, entry.claim_id}:
             return changes, Known(entry)
         ended = Ended(token, state, result, reason, at, settled=True)
         self.apply(ended)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
+from participant.effects.entries import Entry, intent_digest
 from protocol.plain import Plain
 
 if TYPE_CHECKING:
@@ -46,3 +47,17 @@ class Parked(Plain, frozen=True, kw_only=True):
     def awaits_outcome(self) -> bool:
         """Whether the turn runs again once it is known if the step happened."""
         return self.cause == "in-doubt" or self.lacks_outcome
+
+
+def attempt_of(entry: Entry, turn: Parked | None) -> str:
+    """Identify what an operator decides about: the claim and, if the turn has diverged, what it wants instead."""
+    if turn is None or turn.cause != "diverged":
+        return entry.attempt
+    return f"{entry.attempt}-{intent_digest(turn.intent)[:2].hex()}"
+
+
+def is_about(attempt: str, entry: Entry, turn: Parked | None) -> bool:
+    """Whether a decision that names this attempt applies now. `Entry.attempt` leaves open what the turn wants."""
+    if turn is None:
+        return attempt.partition("-")[0] == entry.attempt
+    return attempt in {entry.attempt, attempt_of(entry, turn)}

@@ -98,6 +98,3 @@ def waives(context: Context, check: checks.Check, mistake: str) -> bool:
     general = mistake.replace(context.self_id, f"{kind}/...")  # one warning for all agents of a kind
     warn_once(check.describe(f"{general}. A turn of an earlier release continues, but a new one would stop"))
     return True
-
-
-began_before_upgrade = _has_old_records  # TEMP

@@ -725,21 +725,24 @@ class Participant(Lifecycle, UndoMethods):
 
     @on_own_loop
     @retry_after_restart
-    async def settle(self, token: str, settlement: Settlement) -> Entry:
+    async def settle(self, token: str, settlement: Settlement, *, attempt: str = "") -> Entry:
         """Decide the outcome of a step that is in doubt or has diverged. Its turn then resumes.
 
         Args:
             token: The step's token, from the event `StepInDoubt` or `TurnDiverged`, or from `effects`.
             settlement: `Happened(result)`, `DidNotHappen()` or `TakeRecorded()`.
+            attempt: The `Entry.attempt` that was checked. Pass it if a person decides, or if the call may be repeated.
+                Without it, a second `DidNotHappen()` would apply to the attempt that the first has allowed.
 
         Returns:
             The entry as it is now. If it was settled before, the earlier settlement counts.
 
         Raises:
-            Refused: There is no such step, no turn is parked on it, or there is no effect ledger.
+            Refused: There is no such step, no turn is parked on it, it has been tried again since `attempt`, or there
+                is no effect ledger.
             Unsavable: The result does not have the type that the step returns. Nothing is settled.
         """
-        entry = await settle(self._effect_ledger(), self._program.roster.hosts, token, settlement)
+        entry = await settle(self._effect_ledger(), self._program.roster.hosts, token, settlement, attempt=attempt)
         self._running().settled(token)
         return entry
 
@@ -800,11 +803,22 @@ class Participant(Lifecycle, UndoMethods):
 
     @on_own_loop
     async def drop_dead_letters(
-        self, ids: Iterable[str] | None = None, *, agent: str = "", timeout: float = DECISION_SECONDS
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        agent: str = "",
+        timeout: float = DECISION_SECONDS,
+        standing: Mapping[str, Sequence[str]] | None = None,
     ) -> Decided:
-        """Delete dead letters of agents here. The arguments are those of `retry_dead_letters`."""
+        """Delete dead letters of agents here. The other arguments are those of `retry_dead_letters`.
+
+        If a dead letter has an unfinished saga, `standing` must map its id to its `DeadLettered.standing`.
+
+        Raises:
+            Refused: It does not, so nothing was dropped.
+        """
         failures = self._running().failures
-        return await failures.decide(failures.find(ids, agent), retry=False, seconds=timeout)
+        return await failures.decide(failures.find(ids, agent), retry=False, seconds=timeout, standing=standing)
 
     @on_own_loop
     async def forget_agent(self, agent: str, *, timeout: float = DECISION_SECONDS) -> Decided:

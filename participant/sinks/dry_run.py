@@ -134,9 +134,18 @@ class DryRunEffects:
         return await self._inner.end(token, fence, claim_id, state, result=result, reason=reason)
 
     async def settle(
-        self, token: str, fence: FencingToken, state: State, *, result: bytes = b"", reason: str = ""
+        self,
+        token: str,
+        fence: FencingToken,
+        state: State,
+        *,
+        result: bytes = b"",
+        reason: str = "",
+        claim_id: bytes | None = None,
     ) -> Claimed | Known:
-        keywords = {"reason": reason} if "reason" in inspect.signature(self._inner.settle).parameters else {}
+        accepted = inspect.signature(self._inner.settle).parameters
+        given: dict[str, Any] = {"reason": reason, "claim_id": claim_id}
+        keywords = {name: value for name, value in given.items() if name in accepted}
         return await self._inner.settle(token, fence, state, result=result, **keywords)
 
     async def accept(self, token: str, fence: FencingToken, intent: bytes) -> Known:

@@ -29,6 +29,7 @@ import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
+from functools import partial
 from os import PathLike
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
@@ -759,11 +760,11 @@ class Cluster(UndoMethods):
         asking = [member for member in everybody if any(asked.token == token for asked in member.questions())]
         return await (asking or everybody)[0].answer(token, value)
 
-    async def settle(self, token: str, settlement: Settlement) -> None:
+    async def settle(self, token: str, settlement: Settlement, *, attempt: str = "") -> None:
         """Record the outcome of a step, as `Participant.settle`."""
         everybody = [*self.participants.values()]
         parked = [member for member in everybody if any(turn.token == token for turn in member.parked)]
-        await (parked or everybody)[0].settle(token, settlement)
+        await (parked or everybody)[0].settle(token, settlement, attempt=attempt)
 
     def events(self, agent: str) -> AsyncIterator[ParticipantEvent]:
         """Events of the participant that hosts an agent, as `Participant.events`."""
@@ -778,9 +779,11 @@ class Cluster(UndoMethods):
         """As `Participant.retry_dead_letters`, on all participants and without an epoch. Returns the count."""
         return await self._decide(Participant.retry_dead_letters, ids, agent)
 
-    async def drop_dead_letters(self, ids: Iterable[str] | None = None, *, agent: str = "") -> int:
+    async def drop_dead_letters(
+        self, ids: Iterable[str] | None = None, *, agent: str = "", standing: Mapping[str, Sequence[str]] | None = None
+    ) -> int:
         """As `Participant.drop_dead_letters`, on all participants and without an epoch. Returns the count."""
-        return await self._decide(Participant.drop_dead_letters, ids, agent)
+        return await self._decide(partial(Participant.drop_dead_letters, standing=standing), ids, agent)
 
     @property
     def _decision_seconds(self) -> float:

@@ -172,6 +172,8 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
         except (Exception, CancelledError) as error:
             if ctx.closed:
                 raise
+            if rejection_in(error) is not None and not is_repairable(error):
+                running.has_rejected()
             receiver.hold_if_patch_withdrawn(error)
             await running.hold_if_unproven(error)
             is_retried = running.retry_resumes_waits(error)
@@ -199,7 +201,12 @@ class WorkflowAgent(Workflow[Any, *tuple[Any, ...]], sleeps_while_waiting=True):
                 ctx.calls.unawaited.clear()  # the error has kept the function from awaiting them
             # The error rolls the turn back, and without a saved outcome the name could be started again.
             self._end(ctx, outcome, digest, receiver)
-            await Context.commit(ctx)
+            commits = ctx.commit_count
+            try:
+                await Context.commit(ctx)
+            except CancelledError:
+                if ctx.commit_count == commits or ctx.closed:
+                    raise  # otherwise a cancellation has come after the outcome was saved
             raise
         self._end(ctx, Outcome(DONE, result_type=result_type, result=encoded), digest, receiver)
         return result

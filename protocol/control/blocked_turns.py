@@ -39,7 +39,8 @@ class BlockedTurn(JsonStruct, kw_only=True):
     type: str
     """The type of its message. Empty if the cause is ``undone``, and no message waits yet."""
     cause: Cause
-    """``waiting``, for a reply or a retry, is listed only if you ask for the turn's agent."""
+    """``waiting``, for a reply or a retry, is listed only if you ask for the turn's agent, or if it waits for a
+    compensation that keeps failing."""
     reason: str
     """For a held turn: what was recorded, and what the code asks for now."""
     can_accept: bool

@@ -58,6 +58,8 @@ class SettleEffect(msgspec.Struct, frozen=True, kw_only=True, tag="settle-effect
     """JSON, with `HAPPENED`."""
     by: str = ""
     """As in `AnswerQuestion`."""
+    attempt: str = ""
+    """The attempt that the operator has seen. Empty: whichever is the current one."""
 
 
 class ListQuestions(msgspec.Struct, frozen=True, kw_only=True, tag="list-questions"):
@@ -182,6 +184,8 @@ class DecideLetters(msgspec.Struct, frozen=True, kw_only=True, tag="decide-lette
     agent: str = ""
     by: str = ""
     """As in `AnswerQuestion`."""
+    standing: dict[str, tuple[str, ...]] = {}
+    """By id: the actions of sagas that the operator has agreed to leave."""
 
 
 class ResumeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="resume-agent"):

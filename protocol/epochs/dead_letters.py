@@ -24,3 +24,5 @@ class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The journal with which a retry begins, so that finished steps are not done again."""
     traceback: str = ""
     """Traceback of the last attempt, for display."""
+    standing: tuple[str, ...] = ()
+    """The actions of its unfinished sagas, last first. Dropping it leaves them uncompensated."""

@@ -492,6 +492,7 @@ def shown_letter(agent: str, letter: Letter) -> dict[str, Any]:
         "at_ms": letter.at // 1_000_000,  # when it became a dead letter
         "task": letter.message.origin or None,  # its token; null: it comes from no input
         "traceback": letter.traceback,  # of the last attempt; empty: none is kept
+        "standing": list(letter.standing),  # actions of its unfinished sagas, last first; a drop must confirm them
     }
 
 

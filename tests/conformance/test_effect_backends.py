@@ -365,3 +365,14 @@ async def test_loose_lists_open_and_relocated_claims(effects: EffectBackend):
     await effects.close_turn([ledger_entry.token for ledger_entry in entries], 4, NEWER)
     await effects.prune(5, NEWER)
     assert await effects.loose() == []
+
+
+async def test_a_decision_about_one_claim_does_not_release_the_next(effects: EffectBackend):
+    token = entry().token
+    await effects.claim(entry(), FENCE)
+    assert isinstance(await effects.settle(token, FENCE, State.RELEASED, claim_id=b"one"), Claimed)
+    again = await effects.claim(entry(claim_id=b"two"), FENCE)
+    assert again.entry.releases == 1
+    assert isinstance(await effects.settle(token, FENCE, State.RELEASED, claim_id=b"one"), Known)
+    stored = await effects.entry(token)
+    assert (stored.state, stored.claim_id, stored.releases) == (State.CLAIMED, b"two", 1)

@@ -6,6 +6,7 @@ from simulations.workloads.sagas.plans import (
     BLOCK_SHAPES,
     CANCELLING_SHAPES,
     COMPENSATING_SHAPES,
+    EXACT_SHAPES,
     GIVING_UP_SHAPES,
     RACING_SHAPES,
     RETRIED_SHAPES,
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.simulation, pytest.mark.timeout(300)]
 
 
 def test_each_shape_of_saga_keeps_its_promise_under_faults():
-    compensating = (*COMPENSATING_SHAPES, *CANCELLING_SHAPES, *GIVING_UP_SHAPES, *BLOCK_SHAPES, "race")
+    compensating = (*COMPENSATING_SHAPES, *CANCELLING_SHAPES, *GIVING_UP_SHAPES, *BLOCK_SHAPES, *EXACT_SHAPES, "race")
     compensated = {f"sagas.{shape}_compensated" for shape in compensating}
     kept = {f"sagas.{shape}_kept" for shape in (*RETRIED_SHAPES, *RACING_SHAPES, *BLOCK_SHAPES)}
     run_until_reached("sagas", {"sagas.final_error", *compensated, *kept}, seeds=range(200))

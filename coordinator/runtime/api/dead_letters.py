@@ -7,6 +7,8 @@ import re
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from coordinator.runtime.api.operator_requests import document_of, listing, page_wanted, pages_of
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.access import caller_of
@@ -86,8 +88,12 @@ class DeadLetterRequests:
             ids: The dead letters with these ids, up to 1,000. Required without ``agent`` or ``all``.
             agent: ``kind/name``: those of this agent.
             all: true: those of all agents.
+            standing: For a drop: maps the id of each dead letter with an unfinished saga to its ``standing``.
+
+        Refusals:
+            actions-stand: A dead letter has a saga whose actions stand, and the drop has not confirmed them.
         """
-        body = await read_large_object(request, {"ids": list, "agent": str, "all": bool}, MIB)
+        body = await read_large_object(request, {"ids": list, "agent": str, "all": bool, "standing": dict}, MIB)
         request[WHAT_KEY] = json.dumps(body, default=str)
         command = _chosen(body, caller_of(request), retry=retry)
         if not self._service.leads:
@@ -95,6 +101,9 @@ class DeadLetterRequests:
         asked, silent = await self._ask(command)
         answers = [result.document or {} for result in asked]
         count = sum(answer.get("count", 0) for answer in answers)
+        if refusal := next(filter(None, (answer.get("actions_stand") for answer in answers)), ""):
+            elsewhere = f". Other participants have dropped {count}" if count else ""
+            raise ApiError(409, "actions-stand", f"{refusal}{elsewhere}", _LIST)
         unknown = sorted(set(command.ids or ()).difference(*(answer.get("ids", ()) for answer in answers)))
         if command.ids is not None and not unknown:
             silent = []
@@ -130,8 +139,12 @@ class DeadLetterRequests:
 
 def _chosen(body: dict[str, Any], by: str, *, retry: bool) -> DecideLetters:
     agent = checked_agent(body["agent"]) if "agent" in body else ""
+    try:
+        standing = msgspec.convert(body.get("standing", {}), dict[str, tuple[str, ...]])
+    except msgspec.ValidationError:
+        raise ApiError(400, "bad-value", "standing must map ids of dead letters to lists of actions", _LIST) from None
     if "ids" not in body and (agent or body.get("all")):
-        return DecideLetters(retry=retry, agent=agent, ids=None, by=by)
+        return DecideLetters(retry=retry, agent=agent, ids=None, by=by, standing=standing)
     ids = body.get("ids")
     if not isinstance(ids, list) or body.get("all"):
         raise ApiError(400, "bad-value", "select dead letters with a list of ids, with agent, or with all", _LIST)
@@ -140,7 +153,7 @@ def _chosen(body: dict[str, Any], by: str, *, retry: bool) -> DecideLetters:
     for letter_id in ids:
         if not isinstance(letter_id, str) or not _ID.fullmatch(letter_id):
             raise ApiError(400, "bad-value", f"{str(letter_id)[:80]!a} is not a valid dead letter id", _LIST)
-    return DecideLetters(retry=retry, agent=agent, ids=tuple(ids), by=by)
+    return DecideLetters(retry=retry, agent=agent, ids=tuple(ids), by=by, standing=standing)
 
 
 def add_dead_letter_routes(app: web.Application, service: RunningCoordinator, asking: OperatorRequests) -> None:

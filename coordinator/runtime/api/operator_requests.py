@@ -87,6 +87,7 @@ _HINT_OF: Final = {
     "under-way": "wait for the step to finish",
     "not-parked": "`cleancut steps list --in-doubt` shows the steps that need a decision",
     "not-settled": "wait for the step to finish",
+    "other-attempt": "`cleancut steps list --in-doubt` shows the current attempt",
     "settled-before": "`cleancut steps list` shows its outcome",
     "no-turn-log": "`cleancut epoch state latest` lists the agents of the newest epoch; add one to see its state",
     "no-effects": "give the participant a folder for local files (local=...), or effects=redis://...",
@@ -165,6 +166,8 @@ class OperatorRequests:
             result: The step's result, as JSON. Required without ``did_not_happen`` or ``take_recorded``.
             did_not_happen: true: the call did not take effect; run it again.
             take_recorded: true: use the recorded result although the step's arguments have changed.
+            attempt: The ``attempt`` of the step as it was listed. Without it, a repeated ``did_not_happen`` applies to
+                the attempt that the first one has allowed, which may then happen twice.
 
         Returns:
             ``participant``, ``duplicate``: whether it was known already, and ``effect``:
@@ -174,11 +177,14 @@ class OperatorRequests:
             under-way: The step is still running.
             not-parked: No turn is waiting for the step.
             not-settled: The step is still running.
+            other-attempt: The step has been called again since it was listed, or its turn wants something else.
             settled-before: The step is already settled, and the first decision stands.
         """
         token = _token(request)
         body = await read_large_object(
-            request, {"result": object, "did_not_happen": bool, "take_recorded": bool}, DECISION_BYTES_MAX
+            request,
+            {"result": object, "did_not_happen": bool, "take_recorded": bool, "attempt": str},
+            DECISION_BYTES_MAX,
         )
         decisions = [name for name in body if name == "result" or body[name] is True]
         if len(decisions) != 1:
@@ -195,8 +201,10 @@ class OperatorRequests:
         if row.get("standing") == UNDER_WAY:
             raise ApiError(409, "under-way", f"step {token} is still running at {record.id}", _HINT_OF["under-way"])
         result = exact_json.dumps(body.get("result"))
-        answer = await self.ask(record, SettleEffect(token=token, how=how, result=result, by=caller_of(request)))
-        return json_answer(document_of(record, answer))
+        decision = SettleEffect(
+            token=token, how=how, result=result, by=caller_of(request), attempt=body.get("attempt", "")
+        )
+        return json_answer(document_of(record, await self.ask(record, decision)))
 
     async def answer(self, request: web.Request) -> web.Response:
         """Answer a question. The first answer counts.

@@ -15,6 +15,7 @@ from blake3 import blake3
 
 from participant.agents.failures.side_effects import Effect, has_acted, side_effects
 from participant.agents.replay.history import calls_in, failed_calls_in
+from participant.agents.sagas.stored import compensated_in
 from participant.effects.entries import Kind, State, plain_name, step_around
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
@@ -93,6 +94,8 @@ def effects_of(host: AgentHost, entries: Iterable[Entry]) -> Effects:
         in_doubt = Effect(plain_name(host.parked.step), is_finished=False)
         if in_doubt not in effects.values():
             effects[Kind.STEP, host.parked.step, -1, b""] = in_doubt
+    for position in compensated_in(host, turn_id, journal.values(), effects):
+        effects.pop(position, None)
     for entry in journal.values():
         is_child_start = (CALL, entry.name, 0, entry.key) in journal
         if entry.kind in {SEND, OUTPUT} and not is_child_start:

@@ -17,11 +17,12 @@ from participant.agents.scheduling.timers import note_fired
 from protocol.calls import CALL
 from protocol.epochs.journal import SEND
 from protocol.epochs.manifest import StopCause
+from protocol.errors import Refused
 from protocol.ids import MESSAGE_ID_BYTES
 from protocol.limits import DEAD_LETTERS_BYTES_MAX, DEAD_LETTERS_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping, Sequence
 
     from participant.agents.scheduling.timers import TimerHost
     from protocol.envelope import Envelope
@@ -136,6 +137,18 @@ def store_dead_letter(host: DeadLetterHost, letter: Letter) -> None:
     host.touch()
     if host.dead_letters.full and not (host.stopped or host.forgotten):
         stop(host, FULL)
+
+
+def require_confirmed(letter: Letter, standing: Mapping[str, Sequence[str]]) -> None:
+    """Raise `Refused` if dropping a dead letter would leave actions of a saga that `standing` does not list for it."""
+    identity = letter.message.id.hex()
+    if letter.standing and tuple(standing.get(identity, ())) != letter.standing:
+        raise Refused(
+            "actions-stand",
+            f"dead letter {identity} of {letter.message.target} has a saga whose actions stand: "
+            f"{', '.join(letter.standing)}. Retry it to continue. To have it compensated, cancel its task first. "
+            f"To leave them, run `cleancut dead-letters drop {identity} --leave-standing`, or pass standing=",
+        )
 
 
 def drop(host: DeadLetterHost, identity: bytes) -> Letter | None:

@@ -26,6 +26,7 @@ from participant.agents.failures.write_offs import standing_effects
 from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.steps.nested import top_of
+from participant.agents.steps.rules import IN_ACTION
 from participant.effects.entries import plain_name
 from protocol import checks
 from protocol.calls import UNDO_PREFIX
@@ -109,8 +110,7 @@ def effects_inside(context: Context, step: StepCall) -> Effects:
 def refuse_denial(context: Context, step: StepCall, refusal: Exception) -> Exception | None:
     """Return the error that fails the turn instead of a step's `refusal`, if a side effect inside that step stands."""
     top = top_of(context)
-    sagas = None if top.run is None else top.run.sagas
-    if sagas is not None and sagas.owes_compensation:
+    if IN_ACTION.get():
         return None  # the block compensates an action inside which a step has acted
     effects = effects_inside(context, step)
     if not effects:

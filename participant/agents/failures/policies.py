@@ -13,6 +13,7 @@ import msgspec
 from blake3 import blake3
 
 from participant.agents.failures.retry_after import retry_after_ns
+from participant.agents.sagas.stored import standing_names
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
@@ -160,6 +161,11 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     def id(self) -> str:
         """The message's id in hex. Use it to retry or drop the dead letter."""
         return self.message.id.hex()
+
+    @property
+    def standing(self) -> tuple[str, ...]:
+        """The actions of its unfinished sagas, last first. A drop must confirm them."""
+        return standing_names(self.steps)
 
 
 class Stopped(Plain, frozen=True, kw_only=True):

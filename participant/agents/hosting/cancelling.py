@@ -10,6 +10,7 @@ Rules:
     * A commit after the handler has seen the cancellation means that it has *cleaned up*, and the mark records that.
       A restarted handler would clean up twice, so it does not run again unless it has started more work since.
     * After a rollback, a request may arrive before its message. Its mark then waits for the message.
+    * An operator's end of a turn is logged as a request too. After a rollback, its mark ends the message without a run.
     * The cancellation is forwarded to the calls that were sent before the handler received it. Every replay forwards it
       again, but never to later calls: those are the cleanup. Nor is it forwarded to a saga's compensations.
 """
@@ -26,7 +27,7 @@ from protocol.calls import AWAITS_CODE, CALL, CHILD, UNDO_PREFIX, decode_note
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
-from protocol.headers import LEFT_OUT, ORDERED_BY
+from protocol.headers import ENDED, LEFT_OUT, ORDERED_BY
 from protocol.limits import CANCEL_COMMITS_MAX, EARLY_CANCELS_MAX
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ COMPENSATION_LANE: Final = "compensation-"
 """Begins the lane of a saga's compensations."""
 
 _ORDERED: Final = "ordered"
+_ENDED: Final = "ended"
 _CLEANED_UP: Final = "tidied up"
 _decode_request: Final = msgspec.msgpack.Decoder(list[CancelTarget]).decode
 
@@ -70,7 +72,11 @@ def apply_cancellation(host: MailboxHost, request: Envelope) -> None:
         # An agent's cancellation arrives after its call, so a call that is no longer pending has been answered.
         if message is not None or request.source == OUTSIDE:
             turn = identity if message is None else message.turn_id
-            put_mark(host, turn, new_mark(turn, commits, requester))
+            mark = new_mark(turn, commits, requester)
+            if ENDED in request.headers:
+                host.journals.get(turn, {}).pop(CANCELLATION, None)  # it may have been cancelled first
+                mark = msgspec.structs.replace(mark, reason=_ENDED)
+            put_mark(host, turn, mark)
     turns = {message.turn_id for message in pending.values()}
     early = [turn for turn, journal in host.journals.items() if turn not in turns and CANCELLATION in journal]
     for turn in early[:-EARLY_CANCELS_MAX]:
@@ -118,6 +124,19 @@ def mark_of(host: MailboxHost, message: Envelope) -> FinishedStep | None:
     """The message's cancellation mark, if any. An undo cannot be cancelled: other agents may have followed it."""
     mark = host.journals.get(message.turn_id, {}).get(CANCELLATION) if host.journals else None
     return None if mark is None or message.type.startswith(UNDO_PREFIX) else mark
+
+
+def ended_by(host: MailboxHost, message: Envelope) -> str | None:
+    """Who has ended a message that a rollback has brought back. None if nobody has, or it has commits to repeat."""
+    mark = mark_of(host, message)
+    return mark.shown if mark is not None and mark.reason == _ENDED and is_due(host, message) else None
+
+
+def forget_early_mark(host: MailboxHost, message: Envelope) -> None:
+    """Drop the mark of a message that has just ended. It would hit the next input with the same idempotency key."""
+    if host.journals.get(message.id, {}).keys() == {CANCELLATION}:
+        del host.journals[message.id]
+        host.touch()
 
 
 def why_left_out(message: Envelope) -> str:

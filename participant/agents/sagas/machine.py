@@ -50,6 +50,9 @@ class Evidence(msgspec.Struct, frozen=True):
     """Those of its claim or request. Empty if that is of an earlier release, or gone."""
     has_acted_inside: bool = False
     """A side effect inside its function stands, or its callee has changed something."""
+    stopped_at_callee: bool = False
+    """It takes no token, and an agent or a child that it has called was cancelled or has refused. Such a step acts
+    only through what is inside it."""
     follows_doubt: bool = False
     """An attempt before its refusal may have happened."""
     may_lack_record: bool = False
@@ -61,14 +64,16 @@ class Evidence(msgspec.Struct, frozen=True):
 def may_have_happened(evidence: Evidence, stored: Action | None) -> bool:
     """Whether an action needs its compensation. `stored` is what this or an earlier run has noted of it."""
     is_decided = stored is not None and stored.phase in {Phase.COMPENSATING, Phase.COMPENSATED}
-    if is_decided or evidence.record in {Record.DONE, Record.OPEN} or evidence.follows_doubt:
+    if is_decided or evidence.record is Record.DONE or evidence.follows_doubt:
         return True
     if evidence.follows_old_rule:
         return evidence.record is not Record.REFUSED
     if evidence.has_acted_inside:
         return True
-    if evidence.record is not Record.NONE:
+    if evidence.stopped_at_callee:
         return False
+    if evidence.record is not Record.NONE:
+        return evidence.record is Record.OPEN
     return evidence.may_lack_record if stored is None else stored.phase is not Phase.NOT_DONE
 
 

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from protocol.epochs.journal import FinishedStep
 
 _NAMED_MAX: Final = 8
+_STANDING_MAX: Final = 50
+"""With this, a dead letter fits into one row of a response."""
 
 
 class Phase(StrEnum):
@@ -70,9 +72,12 @@ def stored_actions(journal: Iterable[FinishedStep]) -> list[Action]:
     return [decode_action(action) for action in actions_in(journal).values()]
 
 
-def standing_names(journal: Iterable[FinishedStep]) -> list[str]:
+def standing_names(journal: Iterable[FinishedStep]) -> tuple[str, ...]:
     """Name the actions that stand although their block has not completed, last first."""
-    return [action.name for action in reversed(stored_actions(journal)) if action.stands]
+    names = [action.name for action in reversed(stored_actions(journal)) if action.stands]
+    if len(names) > _STANDING_MAX:
+        names[_STANDING_MAX:] = [f"{len(names) - _STANDING_MAX} more"]
+    return tuple(names)
 
 
 def compensated_in(

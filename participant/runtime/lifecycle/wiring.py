@@ -785,7 +785,7 @@ class Wiring(ABC):
             probe_tasks=lambda query: self.local_tasks().probe(query),
             erase_agent=lambda query: self._get_erasure(resources).answer(query),
             class_of=self.reads.class_of,
-            blocked_turns=partial(answer_blocked_turns, self.failures, scheduler, steps),
+            blocked_turns=partial(answer_blocked_turns, self.failures, scheduler, steps, self.input),
             list_agents=partial(list_agents, core, scheduler, self.sleepers),
             clock=self.clock,
         )

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
-from participant.agents.sagas import rules
+from participant.agents.sagas import machine, rules
+from participant.agents.sagas.arguments import SavedArguments
+from participant.runtime.execution.calls import call_requests
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
@@ -98,3 +100,37 @@ def _cancellation_ends_compensation(patcher: Patcher) -> None:
         await asyncio.gather(*futures, return_exceptions=True)
 
     patcher.method(TurnSagas, "outlast", lambda _: wait_once)
+
+
+@mutant("block-reads-changed-arguments", caught_by="I141", blind=False, workload="sagas")
+def _arguments_not_copied(patcher: Patcher) -> None:
+    """A compensation gets the objects of its step as they are by then."""
+    patcher.method(SavedArguments, "restore", lambda _: lambda self, stored: self._given)
+
+
+@mutant("block-refunds-replayed-arguments", caught_by="I141", blind=False, workload="sagas")
+def _arguments_not_stored(patcher: Patcher) -> None:
+    """A compensation gets the arguments that the latest replay has passed."""
+    patcher.method(SavedArguments, "restore", lambda restore: lambda self, stored: restore(self, b""))
+
+
+@mutant("block-undoes-nothing-done", caught_by="I141", blind=False, workload="sagas")
+def _released_step_compensated(patcher: Patcher) -> None:
+    """A step is compensated although each of its attempts did nothing."""
+    patcher.method(
+        machine,
+        "may_have_happened",
+        lambda judge: lambda evidence, stored: evidence.record is machine.Record.RELEASED or judge(evidence, stored),
+    )
+
+
+@mutant("block-believes-refusal", caught_by="I141", blind=False, workload="sagas")
+def _inner_effect_ignored(patcher: Patcher) -> None:
+    """A refused step is not compensated although a step inside it has acted."""
+    patcher.method(TurnSagas, "has_acted_inside", lambda _: lambda self, call: False)
+
+
+@mutant("block-cancels-repeated-call", caught_by="I141", blind=False, workload="sagas")
+def _repeated_call_cancelled(patcher: Patcher) -> None:
+    """After a rollback, a cancellation stops a call that the replay needs to reach later actions."""
+    patcher.method(call_requests, "is_repeated", lambda _: lambda run, operation: False)

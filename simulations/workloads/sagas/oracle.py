@@ -4,6 +4,7 @@
 - A step that was given up is not tried again, and does not act after a compensation that was to wait for it.
 - A saga block gives everything back through an outage, and the car last, because it has booked that first.
 - Nothing is booked or cancelled twice.
+- A block refunds the fee that it has paid, and gives nothing back that it has certainly not got.
 - In the end the customer holds exactly what the result says. So a cancelled child has stopped and cleaned up.
 - A saga fails only if it has compensated for an error. Any other error is retried.
 """
@@ -36,6 +37,11 @@ class Booking:
     """Both map an item to the idempotency key of its request."""
     refusals: list[str] = field(default_factory=list)
     """The item of each request that has failed."""
+    fee: int = 0
+    """The cents that were charged, if any."""
+    runs: int = 0
+    processes: set[object] = field(default_factory=set)
+    """How often a block with a fee has started, and in which event loops."""
     result: set[str] | None = None
     """What the latest run has promised the customer; None while it runs. A failed saga promises nothing."""
     violations: list[str] = field(default_factory=list)

@@ -27,6 +27,8 @@ REMINDING_SHAPES: Final = ("remind", "remind-too-late")
 BLOCK_SHAPES: Final = ("block", "block-in-handler", "block-group", "block-cancelled")
 """A trip uses ``ctx.saga()``: in its workflow, in an agent that it calls, with a task group, or in a child that it
 cancels at any moment."""
+EXACT_SHAPES: Final = ("block-exact",)
+"""A block whose arguments change after its steps have started (`simulations.workloads.sagas.exact_block`)."""
 STAYING_SHAPES: Final = (*CANCELLING_SHAPES, *RACING_SHAPES, *REMINDING_SHAPES)
 SHAPES: Final = (*COMPENSATING_SHAPES, *RETRIED_SHAPES, *STAYING_SHAPES, *GIVING_UP_SHAPES)
 

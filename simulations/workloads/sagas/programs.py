@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from participant import Agent, Backoff, Context, Rejected, Retry, WorkflowContext, handler, workflow
-from simulations.workloads.sagas.plans import BLOCK_SHAPES, CANCELLING_SHAPES, REMINDING_SHAPES, STAYING_SHAPES, Plan
+from simulations.workloads.sagas import exact_block
+from simulations.workloads.sagas.plans import (
+    BLOCK_SHAPES,
+    CANCELLING_SHAPES,
+    EXACT_SHAPES,
+    REMINDING_SHAPES,
+    STAYING_SHAPES,
+    Plan,
+)
 
 if TYPE_CHECKING:
     from simulations.workloads.sagas.oracle import Booking
@@ -41,7 +49,7 @@ async def saga(ctx: WorkflowContext, plan: Plan) -> None:
     booking.result = None
     has_stay = plan.shape in STAYING_SHAPES
     try:
-        if plan.shape in BLOCK_SHAPES:
+        if plan.shape in {*BLOCK_SHAPES, *EXACT_SHAPES}:
             items = await _trip_with_block(ctx, plan)
         else:
             items = await (_stay_or_refund(ctx, plan) if has_stay else _trip(ctx, plan))
@@ -275,6 +283,9 @@ async def stay(ctx: WorkflowContext, plan: Plan) -> None:
 
 async def _trip_with_block(ctx: WorkflowContext, plan: Plan) -> set[str]:
     try:
+        if plan.shape in EXACT_SHAPES:
+            await exact_block.book_exactly(ctx, plan, _booking(ctx))
+            return set(exact_block.ITEMS)
         if plan.shape == "block-in-handler":
             await ctx.call(f"planner/{ctx.name}", plan, timeout=None)
         elif plan.shape == "block-cancelled":

@@ -10,7 +10,7 @@ from participant.agents.failures.policies import DeadLettered, Stopped
 from protocol.errors import SnapshotError
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.sagas.oracle import INVARIANT, Booking
-from simulations.workloads.sagas.plans import BLOCK_SHAPES, SHAPES, generate_plan
+from simulations.workloads.sagas.plans import BLOCK_SHAPES, EXACT_SHAPES, SHAPES, generate_plan
 from simulations.workloads.sagas.programs import CLASSES, Planner, make_agent, package
 from simulations.workloads.workflows import RecordForms
 from simulations.world.event_queue import SECOND
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from simulations.cluster.cluster import SimulatedCluster
     from simulations.cluster.participant import ParticipantProcess
 
-_SHAPES_BY_SAGA: Final = (*[SHAPES] * 6, *[BLOCK_SHAPES] * 2)
+_SHAPES_BY_SAGA: Final = (*[SHAPES] * 6, *[BLOCK_SHAPES] * 2, EXACT_SHAPES)
 _POLL_SECONDS: Final = 0.25
 _FINISH_SECONDS: Final = 30
 _QUIET_SECONDS: Final = 2

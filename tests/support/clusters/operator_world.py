@@ -49,6 +49,7 @@ class Order(msgspec.Struct, frozen=True):
     """How the charge behaves. With any other value than these, it succeeds.
 
     * ``lost``: the first charge is made, but its response is lost.
+    * ``always lost``: so is that of each further charge.
     * ``diverge``: the agent's first turn fails after the charge, and its retry charges another amount.
     * ``slow``: the charge blocks until `Buyer.slow` is set.
     """
@@ -86,7 +87,7 @@ class Buyer(Agent, kind="buyer"):
 
     async def charge(self, order: Order, cents: int) -> Receipt:
         self.calls.append(order.id)
-        if order.how == "lost" and self.calls.count(order.id) == 1:
+        if order.how == "always lost" or (order.how == "lost" and self.calls.count(order.id) == 1):
             raise ConnectionError("the answer was lost")
         if order.how == "slow":
             await self.slow.wait()

@@ -110,6 +110,7 @@ def show(session: Session, *, identity: str) -> None:
             ("message", f"{row['type']} {json.dumps(row['body'], ensure_ascii=False)} from {row['source']}"),
             ("put aside", f"{format_time(row['at_ms'])}, after {plural(row['attempts'], 'attempt')}"),
             ("reason", row["reason"]),
+            ("standing", ", ".join(field(row, "standing") or ())),
             ("task", field(row, "task") and with_connection_flags(task_command(row["task"]))),
             ("try again", with_connection_flags(f"`cleancut dead-letters retry {identity}`")),
             ("delete", with_connection_flags(f"`cleancut dead-letters drop {identity}`")),
@@ -137,10 +138,26 @@ def retry(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, ever
 @_ids
 @_agent
 @_all
+@click.option("--leave-standing", is_flag=True, help="Drop these ids although their sagas are not compensated.")
 @pass_session
-def drop(session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool) -> None:
-    """Delete dead letters. They are never handled."""
-    _decide(session, "drop", "dropped", _chosen(ids, agent, everything=everything))
+def drop(
+    session: Session, *, ids: tuple[str, ...], agent: AgentId | None, everything: bool, leave_standing: bool
+) -> None:
+    """Delete dead letters. They are never handled.
+
+    One with an unfinished saga is refused, with the list of the actions that stand. Confirm that list with
+    --leave-standing.
+    """
+    body = _chosen(ids, agent, everything=everything)
+    if leave_standing:
+        if not ids:
+            raise click.UsageError("--leave-standing needs the id of each dead letter")
+        body["ids"] = expand_prefixes(session, "dead-letters", ids, agent=agent)
+        rows = filter(None, (row_of(session, "dead-letters", identity) for identity in body["ids"]))
+        body["standing"] = {row["id"]: row["standing"] for row in rows if field(row, "standing")}
+        for identity, actions in body["standing"].items():
+            note(f"{identity}: these stay uncompensated: {', '.join(actions)}")
+    _decide(session, "drop", "dropped", body)
 
 
 @click.command()

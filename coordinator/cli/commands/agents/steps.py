@@ -16,7 +16,7 @@ from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
 from coordinator.cli.arguments.parameter_types import AGENT
 from coordinator.cli.arguments.settings import pass_session
-from coordinator.cli.commands.agents.steps_bulk import SETTLE_SECONDS, Filter, settle_matching
+from coordinator.cli.commands.agents.steps_bulk import SETTLE_SECONDS, Filter, called_again, settle_matching
 from coordinator.cli.commands.agents.steps_gap import close_gap
 from coordinator.cli.display.output import field, format_time, items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
@@ -97,6 +97,7 @@ def list_effects(
 @click.option("--result", metavar="JSON", help="The call took effect and returned this value; use null for no value.")
 @click.option("--did-not-happen", is_flag=True, help="The call did not take effect; run it again.")
 @click.option("--take-recorded", is_flag=True, help="The step diverged; use its recorded result.")
+@click.option("--attempt", metavar="ID", help="The attempt that you have checked. Needed once a step was called again.")
 @click.option("--all", "every", is_flag=True, help="Every step that waits for this kind of decision.")
 @click.option("--agent", metavar="PATTERN", help="Filter: the agent, such as shop/ann or 'shop/*'.")
 @click.option("--step", metavar="PATTERN", help="Filter: the step's name.")
@@ -113,6 +114,7 @@ def settle(
     result: str | None,
     did_not_happen: bool,
     take_recorded: bool,
+    attempt: str | None,
     every: bool,
     check: bool,
     yes: bool,
@@ -124,6 +126,9 @@ def settle(
     tokens, unique prefixes of them, or filters. With several tokens or with filters, --result and --did-not-happen
     apply to steps in doubt, and --take-recorded to diverged ones. --did-not-happen then applies to steps that the code
     no longer reaches only with --left-over.
+
+    A step that is in doubt again after --did-not-happen needs a new check. So its decision must be confirmed at the
+    prompt, or name its --attempt. A repeated command therefore cannot make a call twice.
     """
     wanted = Filter(**filters)
     if "" in filters.values():
@@ -140,12 +145,20 @@ def settle(
     if result is not None:
         body = {"result": parse_json("--result", result)}
     named = frozenset(expand_prefixes(session, "effects", tokens, in_doubt=1))
+    if attempt is not None and len(named) != 1:
+        raise Failure(Exit.USAGE, "--attempt applies to one token", "see `cleancut steps list --in-doubt`")
     if len(named) != 1 or check:
         settle_matching(session, wanted._replace(tokens=named), body, check=check, yes=yes)
         return
     (token,) = named
-    if not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty():
-        _confirm(row_of(session, "effects", token, in_doubt=1), result, did_not_happen=did_not_happen)
+    asks = not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty()
+    shown = row_of(session, "effects", token, in_doubt=1) if asks or attempt is None else None
+    if asks:
+        _confirm(shown, result, did_not_happen=did_not_happen)
+    elif field(shown, "called_again"):
+        raise Failure(Exit.REFUSED, *called_again(shown), code="other-attempt")
+    if attempt := attempt or field(shown, "attempt"):
+        body["attempt"] = attempt
     document = session.client.call(
         "POST", "effects", token, "settle", body=body, timeout=session.given.timeout or DECISION_SECONDS
     )
@@ -166,6 +179,8 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
         note("This step is not listed as one that needs a decision.")
     elif field(row, "why"):
         note(f"{agent}: {row['why']}.")
+    if field(row, "called_again"):
+        note("It was called again after an earlier decision. This is about the new call.")
     if field(row, "state") == "done" and (result is not None or (did_not_happen and not field(row, "left_over"))):
         return  # it will be refused, with the reason
     if did_not_happen:

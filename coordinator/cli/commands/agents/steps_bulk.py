@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from coordinator.cli.arguments.id_prefixes import awaited_participants, pages_of
-from coordinator.cli.display.output import items, listed, note, plural, print_json, print_table, say
+from coordinator.cli.display.output import field, items, listed, note, plural, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.control.operator_requests import DIVERGED, IN_DOUBT
 
@@ -85,7 +85,10 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
     if rows and not check:
         if not yes:
             _confirm(session, len(rows))
-        settled, failed = settle_rows(session, rows, body)
+        # Without a prompt, this may be the repetition of the command that has allowed these calls.
+        unseen = {row["token"]: "; ".join(called_again(row)) for row in rows if yes and field(row, "called_again")}
+        settled, failed = settle_rows(session, [row for row in rows if row["token"] not in unseen], body)
+        failed |= unseen
 
     if session.as_json:
         print_json({"effects": rows, "skipped": skipped, "settled": settled, "failed": failed, "unanswered": silent})
@@ -102,6 +105,12 @@ def settle_matching(session: Session, wanted: Filter, body: dict[str, Any], *, c
         problem = f"{listed(silent)} did not answer, so more steps may match"
         hint = "repeat the command with --check when all participants are running"
         raise Failure(Exit.FAILED, problem, hint, code="unanswered", shown=session.as_json)
+
+
+def called_again(row: Any) -> tuple[str, str]:  # noqa: ANN401 - JSON
+    """The problem and the remedy, if a decision without a prompt meets a step that an earlier one has let run."""
+    problem = f"step {row['token']} was called again after an earlier decision, and needs a new one"
+    return problem, f"check the new call, then settle this token with --attempt {row['attempt']}"
 
 
 def _preview(rows: list[dict[str, Any]], decision: str, skipped: int) -> None:
@@ -126,8 +135,9 @@ def settle_rows(session: Session, rows: list[dict[str, Any]], body: dict[str, An
     timeout = session.given.timeout or SETTLE_SECONDS
     for row in rows:
         next_at = time.monotonic() + _SECONDS_PER_STEP
+        decision = {**body, "attempt": row["attempt"]} if field(row, "attempt") else body
         try:
-            session.client.call("POST", "effects", row["token"], "settle", body=body, timeout=timeout)
+            session.client.call("POST", "effects", row["token"], "settle", body=decision, timeout=timeout)
         except Failure as failure:
             failed[row["token"]] = failure.message
             if failure.exit not in {Exit.REFUSED, Exit.USAGE, Exit.NOT_FOUND}:

@@ -112,7 +112,7 @@ function Question({ row, decide }) {
 
 function StepInDoubt({ row, decide }) {
   const settle = async (body) => {
-    await decide(["effects", row.token, "settle"], body);
+    await decide(["effects", row.token, "settle"], { ...body, attempt: row.attempt });
     return `${row.agent} has your decision on ${row.name}.`;
   };
   const recordedCall = `${row.name}${formatArguments(row.arguments)}`;
@@ -156,10 +156,13 @@ function StepInDoubt({ row, decide }) {
     /\.?$/,
     ".",
   );
+  const badge = html`<${Badge} word=${diverged && row.unmatched ? "unmatched" : row.standing} />`;
+  // With the key, a new attempt closes a confirmation that was opened for an earlier one.
   return html`
-    <${Item} row=${row} more=${html`<${Badge} word=${diverged && row.unmatched ? "unmatched" : row.standing} />`}>
+    <${Item} key=${row.attempt} row=${row} more=${badge}>
       <p class="lead mono">${recordedCall}</p>
       <p><${ApiText} text=${why} />${isOperator() && !appState.status.stopped && " Check, then choose below."}</p>
+      ${row.called_again && html`<p>It was called again after an earlier decision. This is about the new call.</p>`}
       <p class="dim small">Token <span class="mono">${row.token}</span></p>
       ${diverged
         ? html`
@@ -196,8 +199,9 @@ function StepInDoubt({ row, decide }) {
 }
 
 function DeadLetter({ row, decide }) {
-  const sendCommand = async (command, done) =>
-    `The message ${done}.${durabilityWarning(await decide(["dead-letters", command], { ids: [row.id] }))}`;
+  const sendCommand = async (command, done, more) =>
+    `The message ${done}.${durabilityWarning(await decide(["dead-letters", command], { ids: [row.id], ...more }))}`;
+  const standing = row.standing ?? [];
   return html`
     <${Item} row=${row} more=${html`<span>${plural(row.attempts, "attempt")}</span>`}>
       <p class="lead reason">${row.reason}</p>
@@ -218,12 +222,17 @@ function DeadLetter({ row, decide }) {
           <${Tree} value=${readableBody(row)} />
         <//>
         <${ActionButton}
+          key=${standing.join()}
           label="Drop"
           kind="danger"
           prompt="Drop this message?"
-          action=${() => sendCommand("drop", "is dropped")}
+          action=${() => sendCommand("drop", "is dropped", standing.length ? { standing: { [row.id]: standing } } : {})}
         >
           <p>${row.target} will never handle this ${row.type}. Steps that it has done stay done.</p>
+          ${standing.length > 0 && html`
+            <p>Its saga is not finished. These actions will never be compensated:</p>
+            <${Quoted}>${standing.join(", ")}<//>
+          `}
           <${Tree} value=${readableBody(row)} />
         <//>
       </div>

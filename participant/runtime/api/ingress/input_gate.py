@@ -46,7 +46,7 @@ from protocol.errors import (
     Unsavable,
     WireError,
 )
-from protocol.headers import BY_NEWER_INPUT, ORDERED_BY
+from protocol.headers import BY_NEWER_INPUT, ENDED, ORDERED_BY
 from protocol.ids import AgentId, Instant, MessageId, agent_id
 from protocol.limits import KEYS_DISPLACING, MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
@@ -227,6 +227,12 @@ class InputGate:
         else:
             await self._logged(self.log.add_cancellation(target, cancels, before_delivery, by))
         return found
+
+    async def log_end(self, agent: AgentId, message: CancelTarget, by: str) -> None:
+        """Log that an operator has ended a message. Like all input, that is delivered again after a rollback."""
+        if self.log is not None:
+            headers = ((ORDERED_BY, by), ENDED)
+            await self._logged(self.log.add_cancellation(agent, lambda: [message], lambda: None, headers))
 
     def _coming(self, target: AgentId) -> list[Envelope]:
         return [] if self.log is None else self.log.pending_for(target)

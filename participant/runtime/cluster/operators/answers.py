@@ -30,7 +30,7 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.cluster.operators.failure_answers import answer_failures
 from participant.runtime.cluster.operators.live_agent import agent_now
 from participant.runtime.execution.steps.interrupted_questions import pending_inputs
-from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, settle
+from participant.runtime.execution.steps.settlement import Happened, TakeRecorded, input_token_of, result_type, settle
 from participant.runtime.persistence.ledgers.view import Selection, steps_for_page
 from participant.state.encoding.json_schema import explain_invalid, json_schema
 from protocol.control.messages import Consulted, WaitingAgent
@@ -299,7 +299,8 @@ class OperatorAnswers:
                     continue
                 if before is None or cursor(entry) < before:
                     turn = parked.get(entry.token)
-                    schema = None if turn is None else json_schema(turn.result)
+                    result = result_type(steps, entry.token, turn)
+                    schema = None if result is None else json_schema(result)
                     yield shown_effect(marks.applied_to(entry, status), status, turn, schema)
 
         page = page_of(rows(), query.limit)
@@ -418,7 +419,7 @@ class OperatorAnswers:
         token = command.token
         before = await self._current_entry(steps, token)
         parked = self._parked().get(token)
-        result = None if parked is None else parked.result
+        result = result_type(steps, token, parked)
         settlement: Settlement
         if command.how == HAPPENED:
             settlement = Happened(_value(result, command.result, "result"))
@@ -430,7 +431,7 @@ class OperatorAnswers:
             raise Refused("bad-value", f"{command.how[:60]!a} is not a valid way to settle a step")
         if before is None:
             raise Refused("no-effect", f"{self._participant} knows no effect {token[:64]!a}")
-        entry = await settle(steps, tuple(self._hosts), token, settlement, command.by)
+        entry = await settle(steps, tuple(self._hosts), token, settlement, command.by, attempt=command.attempt)
         # The turn may have parked while the decision was being written.
         parked = parked or self._parked().get(token)
         if parked is not None and (

@@ -1,6 +1,7 @@
 """Lists one participant's blocked turns, and applies an operator's two exits (`participant.agents.failures.blocked`).
 
-Nothing awaits between the check of a preview and its decision, so a decision never applies to anything else.
+Nothing awaits between the check of a preview and its decision, so a decision never applies to anything else. An end is
+then logged like a cancellation, so that a rollback or a restore cannot bring the turn back.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ from participant.agents.failures import blocked
 from participant.agents.failures.policies import with_note
 from participant.agents.failures.side_effects import describe_effects
 from participant.agents.failures.undone_effects import describe_block
+from participant.agents.hosting.cancelling import forget_early_mark
 from participant.agents.replay import acceptance
 from protocol.control.alerts import one_line
 from protocol.control.blocked_turns import WHY_CHARS_MAX
 from protocol.control.operator_requests import Cursor, ListTurns, cursor_of, page_of
-from protocol.errors import Refused
+from protocol.errors import Refused, SnapshotError
 from protocol.history.records import RETRIED
 from protocol.limits import DECISION_SECONDS
 from protocol.system.uptime import read_clocks
@@ -35,11 +37,13 @@ if TYPE_CHECKING:
     from participant.agents.failures.undone_effects import UndoneEffect
     from participant.agents.hosting.host import AgentHost
     from participant.effects.entries import Entry
+    from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
     from protocol.control.blocked_turns import BlockedTurn, Cause
     from protocol.control.operator_requests import DecideTurns
+    from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant")
 
@@ -47,11 +51,13 @@ log = logging.getLogger("cleancut.participant")
 class BlockedTurns:
     """Answers one request. `steps` is None if there is no effect ledger."""
 
-    def __init__(self, failures: Failures, scheduler: TurnScheduler, steps: StepRunner | None) -> None:
+    def __init__(self, failures: Failures, scheduler: TurnScheduler, steps: StepRunner | None, gate: InputGate) -> None:
+        self._gate = gate
         self._failures = failures
         self._scheduler = scheduler
         self._steps = steps
         self._cycles: dict[str, str] = {}
+        self._compensations = {} if steps is None else steps.failing_compensations()
         self._entries: defaultdict[bytes, list[Entry]] = defaultdict(list)
         """The effect ledger's entries of open turns, by turn."""
 
@@ -90,10 +96,15 @@ class BlockedTurns:
         found = self._cause_of(host)
         if found is None or (query.causes and found[0] not in query.causes):
             return False
-        return found[0] != "waiting" or bool(query.agent)
+        _, has_failed_for_long = self._compensations.get(host.id, ("", False))
+        return found[0] != "waiting" or has_failed_for_long or bool(query.agent)
 
     def _cause_of(self, host: AgentHost) -> tuple[Cause, str] | None:
         found = blocked.cause_of(host, self._cycles.get(host.id, ""))
+        if host.id in self._compensations and host.turn is not None and (found is None or found[0] == "waiting"):
+            # The error would change the preview's id with each attempt.
+            step, _ = self._compensations[host.id]
+            return "waiting", f"its saga cannot finish, because the compensation {step} keeps failing"
         is_working = host.turn is not None and not self._scheduler.only_waits(host)
         return None if found is not None and found[0] == "waiting" and is_working else found
 
@@ -145,6 +156,7 @@ class BlockedTurns:
         apply = self._accept if decision.action == "accept" else self._end
         why = one_line(decision.why, WHY_CHARS_MAX)
         written_off: dict[str, list[UndoneEffect]] = {}
+        messages: list[tuple[AgentHost, Envelope]] = []
         for agent, preview in decision.turns.items():
             turn = self._describe(agent)
             host = self._host(agent)
@@ -156,13 +168,18 @@ class BlockedTurns:
                 if decision.action == "accept" and turn.cause == "undone":
                     written_off[agent] = self._undone(agent)
                 else:
-                    apply(_require_message(host, turn), decision.by, why)
+                    host = _require_message(host, turn)
+                    message = host.mailbox[0][0]
+                    apply(host, decision.by, why)
+                    messages.append((host, message))
             except Refused as refusal:
                 skipped[agent] = str(refusal)
             else:
                 decided.append(agent)
         await asyncio.gather(*(self._write_off(*item, decision.by, why) for item in written_off.items()))
         closing = None if self._steps is None else self._steps.closing_ended
+        if decision.action == "end":
+            await asyncio.gather(*(self._log_end(host, message, decision.by) for host, message in messages))
         is_durable = len(decided) == len(written_off) or await self._failures.durable(DECISION_SECONDS)
         if decided and closing is not None:
             await asyncio.wait([closing])
@@ -183,6 +200,14 @@ class BlockedTurns:
             host.history.decided(host, waiting, RETRIED, by, reason)
         await self._steps.undone.write_off(agent, effects)
         log.warning("agent %s continues: %s has decided that %s", agent, by, reason)
+
+    async def _log_end(self, host: AgentHost, message: Envelope, by: str) -> None:
+        try:
+            await self._gate.log_end(host.id, (message.id, message.commits), by)
+        except SnapshotError as error:  # the turn has ended all the same
+            log.warning("agent %s: a restore would bring back the turn that was ended: %s", host.id, error)
+        else:
+            forget_early_mark(host, message)
 
     def _accept(self, host: AgentHost, by: str, why: str) -> None:
         version = blocked.edited_version(host)

@@ -15,12 +15,14 @@ from protocol.control.operator_requests import (
     cursor_of,
     page_of,
 )
+from protocol.errors import Refused
 from protocol.limits import DECISION_SECONDS
 from protocol.offline.reader import shown_letter
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
@@ -45,18 +47,29 @@ async def answer_failures(failures: Failures, request: FailureRequest | ForgetMa
         return {"count": decided.count, "durable": decided.durable}
     find = failures.find_to_retry if request.retry else failures.find
     letters = find(request.ids, request.agent)
-    decided = await failures.decide(letters, retry=request.retry, by=request.by, seconds=DECISION_SECONDS)
+    try:
+        decided = await failures.decide(
+            letters, retry=request.retry, by=request.by, seconds=DECISION_SECONDS, standing=request.standing
+        )
+    except Refused as refusal:
+        if refusal.code != "actions-stand":
+            raise
+        return {"actions_stand": str(refusal)}  # any other refusal counts as a participant that is unavailable
     named = [] if request.ids is None else [letter.message.id.hex() for _, letter in letters]
     return {"count": decided.count, "durable": decided.durable, "ids": named}
 
 
 async def answer_blocked_turns(
-    failures: Failures, scheduler: TurnScheduler, steps: StepRunner | None, request: ListTurns | DecideTurns
+    failures: Failures,
+    scheduler: TurnScheduler,
+    steps: StepRunner | None,
+    gate: InputGate,
+    request: ListTurns | DecideTurns,
 ) -> dict[str, Any]:
     """Carry out a request about blocked turns. Most participants never get one, and need not load its code."""
     from participant.runtime.cluster.operators.blocked_turns import BlockedTurns
 
-    return await BlockedTurns(failures, scheduler, steps).answer(request)
+    return await BlockedTurns(failures, scheduler, steps, gate).answer(request)
 
 
 def _page(failures: Failures, query: ListLetters) -> dict[str, Any]:

@@ -34,7 +34,7 @@ from protocol.plain import Plain
 from protocol.system.uptime import read_clocks
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.versions.policy import MessageVersions
@@ -150,6 +150,7 @@ class Failures(Part):
                 outcome.at,
                 overtaken.with_field_digests(host, outcome.message, outcome.steps),
                 outcome.traceback,
+                outcome.standing,
             )
             if turn_log is not None:
                 turn_log.dead_lettered(letter)
@@ -295,15 +296,27 @@ class Failures(Part):
     # --- deciding -----------------------------------------------------------------------------------------------------
 
     async def decide(
-        self, letters: list[tuple[AgentHost, Letter]], *, retry: bool, seconds: float, by: str = PROGRAM
+        self,
+        letters: list[tuple[AgentHost, Letter]],
+        *,
+        retry: bool,
+        seconds: float,
+        by: str = PROGRAM,
+        standing: Mapping[str, Sequence[str]] | None = None,
     ) -> Decided:
-        """Retry or drop the result of `find`, and wait up to `seconds` for the decision to be durable."""
+        """Retry or drop the result of `find`, and wait up to `seconds` for the decision to be durable.
+
+        `standing` has, by id, the actions of sagas that a drop may leave.
+        """
         self._require_not_leaving()
         by_host: dict[AgentHost, list[bytes]] = {}
         for host, letter in letters:
             self._require_not_moving(host.id)
+            # These raise before anything has changed.
             if retry and host.forgotten:
-                _refused_output(host, letter)  # Raises before anything has changed.
+                _refused_output(host, letter)
+            if not retry:
+                dead_letters.require_confirmed(letter, standing or {})
             by_host.setdefault(host, []).append(letter.message.id)
         for host, identities in by_host.items():
             self._apply(host, identities, retry=retry, by=by)

@@ -197,7 +197,7 @@ class RunCancelling:
         return not (self._context.is_conversation or (sagas is not None and sagas.open))
 
     def has_acted(self) -> bool:
-        return bool(side_effects(self._host, self._context.turn_id))
+        return self._state.has_rejected or bool(side_effects(self._host, self._context.turn_id))
 
     def stands(self) -> bool:
         """Whether the turn commits if its handler returns without having received the cancellation."""

@@ -66,6 +66,8 @@ class RunState:
         """Whether an operator has retried a workflow whose hand-written compensation was given up."""
         self.is_blocking = False
         """Whether the handler itself runs in a thread."""
+        self.has_rejected = False
+        """Whether a workflow's function has raised a rejection, which is about to be saved."""
         self.has_returned = False
         """Whether the handler has returned, and only the end of its turn is left."""
         self.has_late_results = False

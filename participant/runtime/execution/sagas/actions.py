@@ -34,7 +34,7 @@ from participant.agents.steps.rules import (
 from participant.effects.entries import State, took_effect
 from participant.legacy.waivers import began_before_upgrade
 from participant.runtime.execution.replay.run import run_of
-from protocol.calls import CALL, decode_note
+from protocol.calls import AWAIT_END, CALL, decode_note
 from protocol.errors import SnapshotError, misuse
 from protocol.ids import agent_id
 
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
     from participant.runtime.execution.steps.runner import StepRunner
+    from protocol.calls import Answer
     from protocol.epochs.journal import FinishedStep, Position
 
 
@@ -75,6 +76,11 @@ class LiveAction(ABC):
     def did_nothing(self) -> bool | None:
         """What its end has shown, without a look at the effect ledger. None: nothing."""
 
+    def has_acted_inside(self) -> bool:
+        """Whether it is a step inside which a side effect stands."""
+        call = None if self._operation is None else self._operation.call
+        return isinstance(call, StepCall) and self._sagas.has_acted_inside(call)
+
     @abstractmethod
     async def examine(self, *, follows_old_rule: bool) -> Evidence:
         """Find out what has become of it. Ask once nothing awaits `perform`."""
@@ -102,6 +108,29 @@ class LiveAction(ABC):
     def _entry(self, operation: Operation | None) -> FinishedStep | None:
         journal = self._context.host.journals.get(self._context.turn_id, {})
         return None if operation is None else journal.get(_journal_position(operation))
+
+    @property
+    def _caller(self) -> CallRunner:
+        return cast("CallRunner", self._context.host.caller)
+
+    async def _answer_at(self, position: Position) -> Answer | None:
+        """Wait for the answer to a call. Return None if the request has never left, or only reads.
+
+        Raises:
+            CallFailed: Its message is a dead letter, whose retry may still commit.
+        """
+        context = self._context
+        while (entry := context.host.journals.get(context.turn_id, {}).get(position)) is not None:
+            note = decode_note(entry.result)
+            if note.answer is None and (note.read or entry.name == AWAIT_END):
+                break
+            if note.answer is None:
+                await self._caller.wait_for_answer(context, entry, note.since, None)
+            elif rules.has_acted(note.answer) is None:
+                raise CallFailed(failure_message(note.target, entry.key, note.answer.reason))
+            else:
+                return note.answer
+        return None
 
     async def _watched(self, pending: Awaitable[Any], watcher: Callable[[Operation], None]) -> Any:  # noqa: ANN401 - as `perform`
         """Await a step or call, and tell the watcher which operation it is before it starts."""
@@ -192,6 +221,7 @@ class StepAction(LiveAction):
         if self._outcome is None:
             # The handler has stopped waiting, so only the effect ledger knows the rest.
             steps = cast("StepRunner", self._context.host.steps)
+            was_refused_inside = await self._wait_for_callees(call)
             entry = await steps.entry(self._token(call))
             if entry is None or not entry.ended:
                 record = Record.NONE if entry is None else _RECORD_OF_CLAIM[entry.state]
@@ -200,11 +230,21 @@ class StepAction(LiveAction):
                     record,
                     b"" if entry is None else entry.payload,
                     has_acted_inside=self._sagas.has_acted_inside(call),
+                    stopped_at_callee=was_refused_inside and not call.wants_token,
                     may_lack_record=is_unknown,
                     follows_old_rule=follows_old_rule,
                 )
             self._outcome = finished_of(entry)
         return self._evidence_of(call, self._outcome, follows_old_rule=follows_old_rule)
+
+    async def _wait_for_callees(self, call: StepCall) -> bool:
+        """Let the agents and children that an unfinished step has called end. Return whether one had no result."""
+        context = self._context
+        positions = self._sagas.calls_inside(call)
+        answers = [await self._answer_at(position) for position in positions]
+        if positions:
+            await cast("StepRunner", context.host.steps).wait_for_given_up(context.self_id)  # it may have continued
+        return any(answer is not None and not answer.value for answer in answers)
 
     def _evidence_of(self, call: StepCall, outcome: FinishedStep, *, follows_old_rule: bool) -> Evidence:
         if took_effect(outcome):
@@ -305,21 +345,19 @@ class CallAction(LiveAction):
                 self._reply.cancel()  # the cancellation has held it back, and waiting for it would release it
             await asyncio.wait({self._reply})
         position = self.position
-        request = None if position is None else self._run.history.requests.get(position[3])
-        arguments = b"" if request is None else request.action_arguments
         # The journal decides, and not the reply. After a rollback the callee may commit although an error is replayed.
-        while (entry := self._entry(self._operation)) is not None:
-            note = decode_note(entry.result)
-            if note.answer is None:
-                await self._caller.wait_for_answer(self._context, entry, note.since, None)
-            elif (has_acted := rules.has_acted(note.answer)) is not None:
-                # After a rollback, a cancellation may overtake a request that had been handled.
-                self._run.report_reply(entry.position, bytes([has_acted]))
-                record = Record.DONE if note.answer.value else Record.REFUSED
-                return Evidence(record, arguments, has_acted_inside=has_acted, follows_old_rule=follows_old_rule)
-            else:
-                raise CallFailed(failure_message(self._target, entry.key, note.answer.reason))
-        return Evidence(Record.NONE)  # the request has never left
+        if position is None or (answer := await self._answer_at(position)) is None:
+            return Evidence(Record.NONE)
+        has_acted = bool(rules.has_acted(answer))
+        # After a rollback, a cancellation may overtake a request that had been handled.
+        self._run.report_reply(position, bytes([has_acted]))
+        request = self._run.history.requests.get(position[3])
+        return Evidence(
+            Record.DONE if answer.value else Record.REFUSED,
+            b"" if request is None else request.action_arguments,
+            has_acted_inside=has_acted,
+            follows_old_rule=follows_old_rule,
+        )
 
     async def compensate(self, stored: bytes) -> None:
         (message,), _ = self._saved.restore(stored)
@@ -334,10 +372,6 @@ class CallAction(LiveAction):
                     raise
             else:
                 return
-
-    @property
-    def _caller(self) -> CallRunner:
-        return cast("CallRunner", self._context.host.caller)
 
 
 def _journal_position(operation: Operation) -> Position:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -24,13 +25,14 @@ from participant.agents.sagas import machine, rules
 from participant.agents.sagas.arguments import CannotCompensate
 from participant.agents.sagas.saga import Saga
 from participant.agents.sagas.stored import listed
-from participant.agents.steps.rules import IN_COMPENSATION, IN_STEP, TurnSteps
+from participant.agents.steps.rules import IN_ACTION, IN_COMPENSATION, IN_STEP, TurnSteps
 from participant.effects.entries import Kind
 from participant.legacy.waivers import began_before_upgrade
 from participant.runtime.execution.replay.run import run_of
 from participant.runtime.execution.sagas.actions import CallAction, LiveAction, StepAction
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
+from protocol import checks
 from protocol.errors import describe
 from protocol.history.records import COMPENSATED, COMPENSATING
 
@@ -63,6 +65,8 @@ class Block(Saga):
         self._outer: Block | None = None
         self._inner: dict[Block, None] = {}
         """The open blocks directly inside this one."""
+        self._half_done: list[str] = []
+        """The steps that have been refused, although a side effect inside them stands."""
         self._unawaited: dict[LiveAction, Coroutine[Any, Any, Any]] = {}
         self._awaiting: dict[asyncio.Task[Any], asyncio.Future[None]] = {}
         """The tasks that await an action. Each future resolves when its task has stopped doing so."""
@@ -142,9 +146,16 @@ class Block(Saga):
         number = self._sagas.action_starts(self._lane, action)
         task = _current_task()
         stopped = self._awaiting[task] = task.get_loop().create_future()
+        outside = IN_ACTION.set(True)
         try:
             return await action.perform()
+        except Exception as error:
+            if rules.is_refusal(error) and action.has_acted_inside():
+                self._half_done.append(action.name)
+            raise
         finally:
+            with suppress(ValueError):  # the garbage collector may be running this, in any context
+                IN_ACTION.reset(outside)
             self._sagas.action_ended(number)
             del self._awaiting[task]
             _resolve(stopped)
@@ -168,6 +179,7 @@ class Block(Saga):
         if error is None:
             await self._refuse_unawaited()
             if not self._was_compensated_before():
+                self._refuse_half_done()
                 self._complete()
                 return
             error = await self._cause_of_earlier_run()
@@ -212,6 +224,18 @@ class Block(Saga):
         raise self._context.fail_turn(
             f"agent {self._context.self_id}: a saga block has ended, but {what}. Add `await` inside the block"
         )
+
+    def _refuse_half_done(self) -> None:
+        """Fail the turn if the block has caught the refusal of a step that it would have had to compensate."""
+        if not self._half_done:
+            return
+        context = self._context
+        mistake = (
+            f"step {listed(self._half_done)} of {context.self_id} was refused after a side effect inside it, and its "
+            "saga has caught that error. Put the step into an inner `async with ctx.saga()`, which compensates it"
+        )
+        if not context.waives(checks.DENIED_SIDE_EFFECT, mistake):
+            raise context.fail_turn(checks.DENIED_SIDE_EFFECT.describe(mistake))
 
     def _was_compensated_before(self) -> bool:
         return self.has_actions and self._sagas.was_compensating(self._lane)

@@ -13,12 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from participant.agents.calls.answers import rejection_in
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.failures.policies import Unhandled
-from participant.agents.failures.side_effects import describe_effects, side_effects
+from participant.agents.failures.side_effects import describe_effects
+from participant.agents.failures.write_offs import standing_effects
 from participant.agents.sagas.compensation import SharedVariables
 from participant.agents.sagas.machine import Ended, Loaded, SagaMachine, Started, Store
 from participant.agents.sagas.rules import CompensationFailed, describe_cause, is_refusal, unreached_effects
 from participant.agents.sagas.stored import compensated_positions, decode_action, encode_action, nested_in, parents_of
 from participant.state.strict import StrictError
+from protocol.calls import CALL
 from protocol.errors import is_misuse
 
 if TYPE_CHECKING:
@@ -138,8 +140,15 @@ class TurnSagas:
         step_id = self.nesting_id(call)
         if not (call.has_steps or step_id in self._run.nested.parent_ids):
             return False
-        effects = side_effects(self._context.host, self._context.turn_id)
-        return not nested_in([step_id], self._parents(), self._first_token_at).isdisjoint(effects)
+        return bool(standing_effects(self._context, inside=step_id))
+
+    def calls_inside(self, call: StepCall) -> list[Position]:
+        """Return the calls of agents and children that a step has made, at any depth."""
+        step_id = self.nesting_id(call)
+        if not (call.has_steps or step_id in self._run.nested.parent_ids):
+            return []
+        inside = nested_in([step_id], self._parents(), self._first_token_at)
+        return sorted(position for position in inside if position[0] == CALL)
 
     def nesting_id(self, call: StepCall) -> str:
         """The id that scopes the steps inside a step. A call that has taken its record has none of its own."""

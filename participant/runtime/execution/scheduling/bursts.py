@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.agents.hosting.cancelling import mark_of, why_left_out
+from participant.agents.hosting.cancelling import ended_by, mark_of, why_left_out
 from participant.snapshots.sleepers import without_bodies
 from protocol.limits import SLEEPING_MESSAGES_MAX
 
@@ -81,6 +81,8 @@ class BurstRunner:
         self._steps = steps
         self._replays = replays
         self._flows = admission.flows
+        self.end_again: Callable[[AgentHost, str], None]
+        """Ends the next message as an operator did before a rollback. The scheduler sets it."""
         self.check_version: Callable[[AgentHost], bool] | None = None
         """Returns False if it has held or refused an agent's next message. It is None while nothing needs that."""
 
@@ -172,6 +174,9 @@ class BurstRunner:
             if has_run is None:
                 self._blocker.block_until_loaded(scheduled, message.turn_id)
                 return _Head.WAITS
+            if (by := ended_by(host, message)) is not None:
+                self.end_again(host, by)
+                return _Head.CHANGED
             if not has_run:
                 self._cancelling.drop(host, [mailbox[0]])
                 return _Head.CHANGED

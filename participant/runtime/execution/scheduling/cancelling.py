@@ -21,6 +21,7 @@ from participant.agents.failures import dropped_turns, half_done
 from participant.agents.failures.policies import with_note
 from participant.agents.hosting.cancelling import (
     CANCELLATION,
+    ended_by,
     has_cleaned_up,
     is_due,
     later_turns,
@@ -109,6 +110,8 @@ class Canceller:
             if turn.context.host.questions:
                 run.sequencer.report(QuestionsVoided())
         host = turn.context.host
+        if ended_by(host, turn.envelope) is not None:
+            self.marked[host] = None  # the sweep interrupts it
         if run.cancelling.event is None and has_cleaned_up(host, turn.envelope):
             run.restarted = ResumedCleanup(entry_of(host, turn.envelope.turn_id))
             run.cancelling.request(seen=True)
@@ -260,6 +263,8 @@ class Canceller:
         cancellation = run.cancelling.event
         if cancellation is None or (error is None and (cancellation.seen or run.cancelling.stands())):
             return False
+        if context.is_workflow and context.commit_count and rejection_in(error) is not None:
+            return False  # it has saved that outcome, and its caller must get the same
         parked = context.calls is not None and context.calls.parking is not None
         if isinstance(error, Exception) and not parked and run.cancelling.awaits_script:
             return False  # the retry may come to what the cleanup must undo

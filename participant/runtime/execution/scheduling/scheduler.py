@@ -36,8 +36,9 @@ from typing import TYPE_CHECKING, Any
 from participant.agents.admission.backlog import Backlog
 from participant.agents.admission.flows import Flows
 from participant.agents.admission.turn_queue import TurnQueue
+from participant.agents.calls.errors import Rejected
 from participant.agents.failures.retries import Retries
-from participant.agents.hosting.cancelling import mark_of
+from participant.agents.hosting.cancelling import ended_by, mark_of
 from participant.agents.steps.rules import TurnEnd
 from participant.runtime.base.part import Part
 from participant.runtime.base.repeated_errors import RepeatedErrors
@@ -68,7 +69,6 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Sequence
 
-    from participant.agents.calls.errors import Rejected
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.task_controls import TaskControls
     from participant.agents.streaming import Streamer
@@ -217,6 +217,7 @@ class TurnScheduler(Part):
             steps=steps,
             replays=None if steps is None else ReplayGate(clock, self.queue, self.blocker, listener, steps),
         )
+        self.bursts.end_again = self._end_again
         self.suspender = Suspender(
             clock=clock,
             queue=self.queue,
@@ -529,10 +530,7 @@ class TurnScheduler(Part):
 
     def end_turn(self, host: AgentHost, rejected: Rejected, by: str) -> None:
         """Reject an agent's next message for an operator, and continue with the one behind it."""
-        message = host.mailbox[0][0]
-        self._cancelling.end_without_cleanup(host, rejected, by)
-        if host.agent.__cleancut_fallback__:
-            self.calls.environment.workflow_committed(host, message)
+        self._reject_without_run(host, rejected, by)
         self._batch.flush()
         self._wake_ups.schedule(self.queue.agents[host.id])
         self.reschedule(host.id)
@@ -592,6 +590,8 @@ class TurnScheduler(Part):
         for host in marked:
             scheduled = self.queue.agents.get(host.id)
             if scheduled is not None and scheduled.host is host and host.id not in self.blocker.held:
+                if host.turn is not None and ended_by(host, host.turn.envelope) is not None:
+                    self.abandon(host)
                 self._cancelling.sweep(host)
                 self.queue.enqueue(scheduled)
 
@@ -651,6 +651,15 @@ class TurnScheduler(Part):
             waiting |= self._steps.agents_waiting()
             working |= self._steps.agents_in_steps()
         return working | {host.id for host in self._handlers.running.values() if host.id not in waiting}
+
+    def _end_again(self, host: AgentHost, by: str) -> None:
+        self._reject_without_run(host, Rejected(f"an operator has ended the turn of {host.id} without its cleanup"), by)
+
+    def _reject_without_run(self, host: AgentHost, rejected: Rejected, by: str) -> None:
+        message = host.mailbox[0][0]
+        self._cancelling.end_without_cleanup(host, rejected, by)
+        if host.agent.__cleancut_fallback__:
+            self.calls.environment.workflow_committed(host, message)
 
     def needing_attention(self) -> list[AgentHost]:
         """Return the agents that may have failed messages or open questions. Heartbeats scan only these."""

@@ -83,7 +83,7 @@ from participant.runtime.execution.steps.running import RunningStep
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.epochs.journal import CHANGED_ARGUMENT, CHANGED_STATE, LOST_ENUM
-from protocol.errors import LimitExceeded
+from protocol.errors import LimitExceeded, Unsavable
 from protocol.limits import SPLIT_THE_TURN, TURN_RESULTS_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -212,7 +212,11 @@ class Dispatcher:
                 outcome = await self._repeat_calls(state, call, outcome)
             if host.files is not None:
                 await self._restore_files(state, outcome)
-            return self._outcome(state, outcome)
+            try:
+                return self._outcome(state, outcome)
+            except Unsavable as misfit:
+                await self._withdraw_if_settled(state, outcome, misfit)
+                raise
         except asyncio.CancelledError:
             self._abandoned(state)
             raise
@@ -855,6 +859,8 @@ class Dispatcher:
 
     async def _repeat_calls(self, state: _CallState, call: StepCall, outcome: FinishedStep) -> FinishedStep:
         """Rerun a finished step for the calls inside it. Return its recorded outcome, with that run counted."""
+        if call.restore_arguments is not None:
+            call.arguments, call.keywords = call.restore_arguments(outcome.action_arguments)
         await _in_own_task(self._caller.call_again(state.context, call, state.token))
         course = outcome.course
         if course is None:
@@ -875,6 +881,25 @@ class Dispatcher:
         ):
             call.nesting_id = self._inside(state, state.token)
             await _in_own_task(self._caller.run_again(context, call, state.token))
+
+    async def _withdraw_if_settled(self, state: _CallState, outcome: FinishedStep, misfit: Unsavable) -> None:
+        """Ask again for a result that an operator has given while its type was unknown, or the turn would never end.
+
+        Raises:
+            StepUndecided: The result was an operator's.
+        """
+        call = state.call
+        redact = self._ledger.extras.redact
+        entry = await self._entry(state.token)
+        if redact is None or entry is None or not entry.settled or entry.result != outcome.result:
+            return
+        reason = f"was settled as done, but with a result that does not fit its type ({misfit})"
+        reopen = partial(msgspec.structs.replace, state=State.CLAIMED, result=b"", reason=reason, settled=False)
+        state.run.cancel_if_over()
+        state.host.journals[state.context.turn_id].pop(outcome.position, None)
+        await self._ledger.ask(lambda: redact([entry.token], reopen, self._ledger.fence()))
+        undecided = StepUndecided(state.host.id, call.name, entry.token, call.intent, call.result)
+        raise undecided.saying(f"`{plain_name(call.name)}` {reason}")
 
     def _outcome(self, state: _CallState, outcome: FinishedStep) -> Any:  # noqa: ANN401 - the call's own type
         host = state.host

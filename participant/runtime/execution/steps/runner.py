@@ -178,11 +178,13 @@ class StepRunner(Part):
         self._running = RunningSteps(self._ledger, self, StepSlots(max_steps, clock.now))
         self.stay = self._running.stay
         self.given_up = self._running.given_up
+        self.failing_compensations = self._running.failing_compensations
         self.wait_for_given_up = self._running.wait_for_given_up
         self.began_long_wait = self._running.began_long_wait
         self.gate = StepGate(self._running, self, max_steps, permit_client)
         self._caller = StepCaller(self._ledger, self.tokens, self.gate, self._running, hooks, lease)
         self.times = self._caller.times
+        self.result_types = self._caller.result_types
         self.questions = Questions(self._ledger, hosts, clock, self, listener.question_asked)
         self._leftovers = LeftoverQuestions(self._ledger, self.tokens, self.questions, self, epoch)
         self.end_questions = self._leftovers.turn_ended
@@ -692,9 +694,18 @@ class StepRunner(Part):
         return self._running.by_token.get(token) is not step
 
     async def settle(
-        self, token: str, state: State, value: object = None, schema: Schema | None = None, *, by: str = ""
+        self,
+        token: str,
+        state: State,
+        value: object = None,
+        schema: Schema | None = None,
+        *,
+        by: str = "",
+        claim_id: bytes | None = None,
     ) -> Claimed | Known:
         """Record an operator's decision on a step: `DONE` with its result, or `RELEASED` if it did not happen.
+
+        With `claim_id`, it applies only to that claim.
 
         Raises:
             Refused: There is no such step, or it runs now.
@@ -707,10 +718,13 @@ class StepRunner(Part):
             )
         data = encode_given(schema, value, "result") if state is State.DONE else b""
         check_given_enums(schema, data, enum_values(value), "result")
-        noted = self.extras.settled_with(Course(SETTLED, self._fence().incarnation, exact=False, by=by).after())
+        course = Course(SETTLED, self._fence().incarnation, exact=False, by=by)
+        noted = self.extras.settled_with(course.after(), claim_id)
         settled = await self._ledger.ask(
             lambda: self.backend.settle(token, self._ledger.fence(), state, result=data, **noted)
         )
+        if settled.entry.state is State.CLAIMED:
+            return settled  # it is another claim by now
         if step is not None and step.late and not step.waiters:
             self._running.detach(step)
         if any(host.id == settled.entry.agent and host.turn is not None for host in self._hosts):

@@ -14,7 +14,8 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.steps.doubt import Doubt
-from participant.effects.entries import State, step_around
+from participant.agents.steps.rules import IN_COMPENSATION
+from participant.effects.entries import State, plain_name, step_around
 from participant.runtime.execution.replay.run import run_of
 from protocol.control.alerts import RETRYING, Alert
 
@@ -70,6 +71,7 @@ class RunningStep:
         "failing_since",
         "given_up_by",
         "has_started",
+        "is_for_compensation",
         "last_failure",
         "late",
         "next_attempt",
@@ -97,6 +99,8 @@ class RunningStep:
         """The output stream of the latest attempt."""
         self.has_started = False
         """Whether ``create_task`` has returned. An eager task factory runs the step before that."""
+        self.is_for_compensation = IN_COMPENSATION.get()
+        """Whether it is a saga's compensation, or inside one."""
         self.calling = False
         """Whether its function is running."""
         self.pausing = False
@@ -283,6 +287,15 @@ class RunningSteps:
         failing = (step for step in self if step.failing_since is not None and step.failing_since <= long_ago)
         reasons = {step.agent: step.last_failure for step in failing if step.is_awaited}
         return [Alert(kind=RETRYING, agent=agent, detail=f"step {reason}") for agent, reason in reasons.items()]
+
+    def failing_compensations(self) -> dict[str, tuple[str, bool]]:
+        """By agent: the compensation of a saga that is being retried, and whether it has raised an alert by now."""
+        long_ago = self._ledger.now() - _FAILING_ALERT_NS
+        return {
+            step.agent: (plain_name(step.call.name), step.failing_since <= long_ago)
+            for step in self
+            if step.failing_since is not None and step.is_for_compensation and step.is_awaited
+        }
 
     def cancel(self, step: RunningStep) -> None:
         """Cancel a step's task. A function in a thread keeps running, and its result is dropped."""

@@ -9,6 +9,7 @@ from participant.agents.hosting.host import WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
 from participant.effects.entries import LEFT_OVER, UNANSWERED, State, declined, plain_name
 from participant.effects.ledger import Claimed
+from participant.effects.parked import is_about
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused
 from protocol.json_struct import FrozenJsonStruct
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.runtime.execution.steps.runner import StepRunner
+    from participant.state.encoding.schema import Schema
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 
@@ -111,11 +113,21 @@ async def answer(steps: StepRunner, token: str, value: object) -> AnswerResult:
 
 
 async def settle(
-    steps: StepRunner, hosts: Iterable[AgentHost], token: str, settlement: Settlement, by: str = PROGRAM
+    steps: StepRunner,
+    hosts: Iterable[AgentHost],
+    token: str,
+    settlement: Settlement,
+    by: str = PROGRAM,
+    *,
+    attempt: str = "",
 ) -> Entry:
     """Record a decision on a step that is in doubt, has diverged or is unmatched. Implements `Participant.settle`."""
+    seen = await steps.entry(token) if attempt else None
     host = next((host for host in hosts if host.parked is not None and host.parked.token == token), None)
     parked = None if host is None else host.parked
+    if seen is not None and not is_about(attempt, seen, parked):
+        raise _other_attempt(token)
+    claim_id = None if seen is None else seen.claim_id
 
     async def accept(turn: Parked, intent: bytes, decision: str) -> Entry:
         entry = (await steps.accept(token, intent)).entry
@@ -125,19 +137,36 @@ async def settle(
 
     match settlement:
         case Happened(result=result):
-            response = await steps.settle(token, State.DONE, result, None if parked is None else parked.result, by=by)
+            response = await steps.settle(
+                token, State.DONE, result, result_type(steps, token, parked), by=by, claim_id=claim_id
+            )
         case DidNotHappen() if (
             parked is not None and parked.cause == "diverged" and parked.intent.startswith(LEFT_OVER)
         ):
             return await accept(parked, declined(parked.intent), "the turn goes on without it")
         case DidNotHappen():
-            response = await steps.settle(token, State.RELEASED, by=by)
+            response = await steps.settle(token, State.RELEASED, by=by, claim_id=claim_id)
         case TakeRecorded():
             if parked is None:
                 raise Refused("not-parked", f"no turn is parked on step {token[:64]!a}; see `cleancut steps list`")
             return await accept(parked, parked.intent, "its recorded result is taken")
         case _:
             assert_never(settlement)
+    if claim_id not in {None, response.entry.claim_id}:
+        raise _other_attempt(token)
     if not isinstance(response, Claimed) and response.entry.state is State.CLAIMED:
         raise Refused("not-settled", f"step {token[:64]!a} is still running")
     return response.entry
+
+
+def result_type(steps: StepRunner, token: str, parked: Parked | None) -> Schema | None:
+    """The type of a step's result, if this process knows it. `parked` is the turn that waits for the step."""
+    return steps.result_types.get(token) if parked is None else parked.result
+
+
+def _other_attempt(token: str) -> Refused:
+    return Refused(
+        "other-attempt",
+        f"this decision is about an earlier attempt of step {token[:64]}. It has been called again since, or its turn "
+        "now wants something else, so check it again",
+    )

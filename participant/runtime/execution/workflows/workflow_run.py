@@ -208,6 +208,10 @@ class WorkflowRun:
         """Note that the function has returned, so that a pending cancellation may come too late."""
         self._run.has_returned = True
 
+    def has_rejected(self) -> None:
+        """Note that the function has raised a rejection. That is its outcome, so a cancellation comes too late."""
+        self._run.has_returned = self._run.has_rejected = True
+
     def watch(self, coroutine: Coroutine[Any, Any, Any], description: str) -> Coroutine[Any, Any, Any]:
         """Have what a method of ``ctx`` returns reported if it is never awaited."""
         return PendingResult(self._context, coroutine, description)

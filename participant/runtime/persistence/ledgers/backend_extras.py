@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -54,9 +54,10 @@ class BackendExtras:
         self.spare = getattr(backend, "spare", None)
         """Exempts entries from expiry."""
 
-    def settled_with(self, reason: str) -> dict[str, str]:
-        """Return the ``reason`` keyword argument for the backend's ``settle``, if it accepts one."""
-        return {"reason": reason} if "reason" in inspect.signature(self._backend.settle).parameters else {}
+    def settled_with(self, reason: str, claim_id: bytes | None = None) -> dict[str, Any]:
+        """Return those of these keyword arguments that the backend's ``settle`` accepts."""
+        accepted = inspect.signature(self._backend.settle).parameters
+        return {name: value for name, value in (("reason", reason), ("claim_id", claim_id)) if name in accepted}
 
     @property
     def ledger_name(self) -> str:

@@ -198,7 +198,7 @@ return {{connected, run, count, all_gaps, operate(ARGV, all_gaps, gaps)}}
 """
 
 _INTEGERS: Final = frozenset(
-    {"ordinal", "incarnation", "session", "claimed_at", "ended_at", "closed_after", "closed_in", "after"}
+    {"ordinal", "incarnation", "session", "claimed_at", "ended_at", "closed_after", "closed_in", "after", "releases"}
 )
 _BYTES: Final = frozenset(
     {"message_id", "intent", "payload", "claim_id", "result", "accepted", "key", "arguments", "traits", "order"}

@@ -153,6 +153,8 @@ class Trip:
         self.cluster = cluster
         self.agent = "trip/ann" if form == "workflow" else "planner/ann"
         self.task = cluster.task(self.agent)
+        self.handle = None
+        """That of a workflow's start."""
 
     @property
     def failure(self) -> str:
@@ -186,8 +188,9 @@ async def running(program, form, folder, *, hosts=(), durability="turn"):
     agency.program = program
     settings = {"local": folder, "durability": durability, "sinks": [MemorySink("mail")]}
     async with Cluster(hosts=[trip, Planner, Budget, *hosts], **settings) as cluster:
+        started = Trip(cluster, form)
         if form == "workflow":
-            await cluster.client.start(trip, "ann")
+            started.handle = await cluster.client.start(trip, "ann")
         else:
             await cluster.send("planner/ann", Go(), token="planner/ann")
-        yield Trip(cluster, form)
+        yield started

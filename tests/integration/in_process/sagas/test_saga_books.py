@@ -1,5 +1,7 @@
 """A saga undoes exactly what has happened: once, and with the values that it had. A bank's own books decide."""
 
+import asyncio
+from contextlib import nullcontext, suppress
 from decimal import Decimal
 from functools import partial
 
@@ -8,6 +10,7 @@ import pytest
 from cleancut import (
     Agent,
     Backoff,
+    CallCancelled,
     Context,
     Happened,
     NotDone,
@@ -33,6 +36,7 @@ from tests.integration.in_process.sagas.agency import (
     reservation,
     running,
 )
+from tests.integration.in_process.sagas.agency import trip as agency_trip
 
 PATIENT = Retry(attempts=100, backoff=Backoff(first=10, maximum=10))
 BANK: list[int] = []
@@ -216,6 +220,25 @@ async def test_a_refused_step_is_compensated_if_a_step_inside_it_has_acted(form,
     assert ([500, -500] if has_charged else []) == BANK
 
 
+@pytest.mark.parametrize("has_inner_block", [False, True])
+async def test_a_block_does_not_complete_with_half_a_step_standing(tmp_path, has_inner_block):
+    async def buy_ticket(cents: int) -> None:
+        await current().step(charge, cents)
+        raise StepFailed("full")
+
+    async def program(ctx, planner):
+        async with ctx.saga() as saga:
+            with suppress(StepFailed, Rejected):
+                async with ctx.saga() if has_inner_block else nullcontext(saga) as block:
+                    await block.step(buy_ticket, 500, idempotent=True, compensate=refund)
+            await booking(saga, "train")
+
+    async with running(program, "workflow", tmp_path) as trip:
+        await trip.cluster.advance(1)
+        assert ("Put the step into an inner" in trip.failure) is not has_inner_block
+    assert ([500, -500] if has_inner_block else [500]) == BANK
+
+
 # --- repeating a compensation -----------------------------------------------------------------------------------------
 
 
@@ -355,3 +378,27 @@ async def test_a_request_after_an_undo_takes_no_result_that_was_compensated(tmp_
         agency.errors.clear()
         await cluster.client.call("traveller/ann", Go(), token="second")
     assert agency.held == {"car", "flight"}
+
+
+@pytest.mark.parametrize("iterations", range(0, 24, 2))
+async def test_a_saga_that_is_refused_and_cancelled_at_once_has_one_result(tmp_path, iterations):
+    agency.errors["book car"] = StepFailed("sold out")
+    answers = agency.delay("book car")
+
+    async def program(ctx, planner):
+        async with ctx.saga() as saga:
+            await booking(saga, "car")
+
+    async with running(program, "workflow", tmp_path) as trip:
+        client = trip.cluster.client
+        await agency.reached("book car")
+        waiting = asyncio.ensure_future(trip.handle.result())
+        answers.set()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await trip.task.cancel()
+        first, by_name = await asyncio.gather(
+            waiting, client.workflow(agency_trip, "ann").result(), return_exceptions=True
+        )
+    assert type(first) is type(by_name)
+    assert isinstance(first, Rejected | CallCancelled)

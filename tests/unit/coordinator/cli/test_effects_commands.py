@@ -98,6 +98,7 @@ def test_a_refused_decision_exits_with_the_reason(
 ) -> None:
     # No time is left for a second round, and plenty for the first, however busy the machine is.
     monkeypatch.setattr(client, "ROUND_PAUSE_SECONDS", 60.0)
+    api.on("GET", "/v1/effects", {"effects": []})
     for method, path, arguments in [
         ("POST", f"/v1/effects/{TOKEN}/settle", ("steps", "settle", TOKEN, "--did-not-happen")),
         ("POST", f"/v1/questions/{TOKEN}/answer", ("questions", "answer", TOKEN, "true")),
@@ -154,6 +155,7 @@ def test_a_response_from_another_build_is_shown_as_far_as_it_is_understood(ask: 
 
 
 def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
+    api.on("GET", "/v1/effects", {"effects": []})
     path = f"/v1/effects/{TOKEN}/settle"
     api.on("POST", path, {"participant": "p1", "duplicate": False, "effect": DONE})
     ended = ask("steps", "settle", TOKEN, "--result", '{"number": 7}')
