@@ -11,7 +11,9 @@ While an agent has such side effects (`participant.agents.failures.undone_effect
     4. A due turn without a side effect may never come, as if its input is left out. It is awaited for `WAIT_NS`.
     5. The order is then unknown. Repeated work may lead to the side effects, so it commits as it arrives, until
        one of them is `WAIT_NS` overdue. New work and new side effects always wait.
-    6. Each sender's messages keep their order, except where the rollback itself has changed it (`_Hold`).
+    6. Each sender's messages keep their order, except where the rollback itself has changed it (`_Hold`). If an
+       agent now sends a change ahead of the due turn, the recorded order cannot be kept, and counts as unknown.
+    7. A turn may take its own undone results out of order, but has no new side effect ahead of an older undone one.
 """
 
 from __future__ import annotations
@@ -65,6 +67,7 @@ class _Search(NamedTuple):
     last: Envelope
     holds: dict[str, _Hold]
     """By sender, the strongest hold among its messages."""
+    has_due: bool
 
 
 class UndoneWork:
@@ -83,6 +86,7 @@ class UndoneWork:
         """By name, the turns that are still to come, each with its side effects."""
         for effect in self.effects.values():
             self._by_turn.setdefault(effect.turn_id[:NAME_BYTES], set()).add(effect.token)
+        self._ranks = {name: rank for rank, name in enumerate(self._by_turn)}
         self._orphans: set[str] = set()
         """The binding side effects whose turns have ended without them."""
         self._overdue: set[str] = set()
@@ -92,6 +96,8 @@ class UndoneWork:
         self._was_restored = last_restore > self._incarnation
         self._set_aside: dict[bytes, bool] = {}
         """The ids of the messages that were set aside, each with whether it is new work."""
+        self._acting: set[bytes] = set()
+        """Those that have wanted a side effect."""
         self._moved: tuple[bytes, bytes] = b"", b""
         """The id of the message that was last moved to the head, and of the one that was in front of it."""
         self._calling = b""
@@ -150,6 +156,7 @@ class UndoneWork:
     def turn_over(self, turn_id: bytes) -> None:
         """A turn has ended, and will not run again."""
         self._set_aside.pop(turn_id, None)
+        self._acting.discard(turn_id)
         self.calls_again(turn_id)
         tokens = self._by_turn.pop(turn_id[:NAME_BYTES], set())
         self._orphans |= tokens & self._binding
@@ -170,15 +177,21 @@ class UndoneWork:
     def choose_next(self, host: AgentHost, now: int, is_paused: Callable[[Envelope], bool] | None) -> bool:
         """Move a message that may run to the head of the mailbox. Return False if all must wait."""
         self._is_blocked = False
-        if not self.effects or host.retries.is_frozen(host.mailbox):
+        if not self.effects:
             return True
         self.review(host, now)
-        if not self._waits(host, host.mailbox[0][0]):
+        head = host.mailbox[0][0]
+        is_frozen = host.retries.is_frozen(host.mailbox)
+        if not (head.id in self._set_aside if is_frozen else self._waits(host, head)):
             self._search = None
             return True
         if self.waits_since is None:
             self.waits_since = now
-        index = self._find_runnable(host, is_paused)
+        index = None if is_frozen else self._find_runnable(host, is_paused)
+        if index is None and not is_frozen and self._has_sender_reordered(host):
+            self._order = TurnOrder()
+            self._progress()
+            return self.choose_next(host, now, is_paused)
         if index is None:
             self._is_blocked = True
             return False
@@ -219,9 +232,10 @@ class UndoneWork:
         mailbox = host.mailbox
         start = 0
         holds: dict[str, _Hold] = {}
-        known = self._search
+        has_due = False
+        known = self._search if is_paused is None else None  # a pause may have ended since
         if known is not None and known.length <= len(mailbox) and mailbox[known.length - 1][0] is known.last:
-            start, holds = known.length, known.holds
+            start, holds, has_due = known.length, known.holds, known.has_due
         self._search = None
         due = self._due(host)
         first = None
@@ -236,10 +250,20 @@ class UndoneWork:
                 if is_next or not due:
                     return index
                 first = index if first is None else first
+            has_due = has_due or message.turn_id[:NAME_BYTES] == due
             holds[sender] = max(hold, self._hold_of(message, due))
-        if first is None and is_paused is None:  # the end of a pause would outdate it
-            self._search = _Search(len(mailbox), mailbox[-1][0], holds)
+        if first is None:
+            self._search = _Search(len(mailbox), mailbox[-1][0], holds, has_due)
         return first
+
+    def _has_sender_reordered(self, host: AgentHost) -> bool:
+        """Whether the due message is behind another from the same agent, which wants no new side effect."""
+        due = self._due(host)
+        if not due or self._search is None or not self._search.has_due:
+            return False
+        sender = next((message.source for message, _ in host.mailbox if message.turn_id.startswith(due)), OUTSIDE)
+        first = next((message for message, _ in host.mailbox if message.source == sender), None)
+        return sender != OUTSIDE and first is not None and first.id not in self._acting
 
     def _hold_of(self, message: Envelope, due: bytes) -> _Hold:
         if self._is_new(message):
@@ -268,7 +292,21 @@ class UndoneWork:
         """Whether a turn must be set aside before its first side effect."""
         # It need not have used the state yet: once it has acted, nothing can set it aside.
         waits_briefly = bool(self._by_turn) and not self._has_waited and half_done.has_used_state(turn)
-        return (self.binds or waits_briefly) and self._is_out_of_order(turn)
+        stops = ((self.binds or waits_briefly) and self._is_out_of_order(turn)) or self._follows_open_effect(turn)
+        if stops:
+            self._acting.add(turn.envelope.id)
+        return stops
+
+    def _follows_open_effect(self, turn: Turn) -> bool:
+        """Whether an undone turn runs ahead of a binding side effect that had come before it."""
+        host = turn.context.host
+        message = turn.envelope
+        name = message.turn_id[:NAME_BYTES]
+        if name not in self._ranks or name == self._due(host) or message.commits or turn.context.cancelled:
+            return False
+        oldest = next((effect for effect in self.effects.values() if effect.binds), None)
+        is_earlier = oldest is not None and self._ranks[oldest.turn_id[:NAME_BYTES]] < self._ranks[name]
+        return is_earlier and applies_to(host, message)
 
     def stops_commit(self, turn: Turn, *, handler_continues: bool) -> bool:
         """Whether a turn must be set aside before its commit."""
@@ -289,7 +327,7 @@ class UndoneWork:
         message = mailbox[0][0]
         self._set_aside[message.id] = self._is_new(message)
         moved, predecessor = self._moved
-        if moved == message.id:
+        if moved == message.id and not host.retries.is_frozen(mailbox):
             index = next((index for index, (other, _) in enumerate(mailbox) if other.id == predecessor), 0)
             mailbox.insert(index, mailbox.popleft())
 

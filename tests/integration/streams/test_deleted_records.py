@@ -66,7 +66,16 @@ async def restore_and_continue(cluster, epoch):
         if split.state == "stopped":
             await cluster.send(split.agent, Skip(split.position))
     await cluster.advance(5)
+    await accept_lost_payments(cluster)
     await cluster.wait_quiet()
+
+
+async def accept_lost_payments(cluster):
+    """The deleted records have paid, and the account waits for them."""
+    await cluster.advance(15)
+    while blocked := await cluster.client.blocked_turns(cause="undone"):
+        await cluster.client.accept_code(blocked)
+        await cluster.advance(15)
 
 
 @pytest.mark.parametrize(

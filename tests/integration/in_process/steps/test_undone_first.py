@@ -84,7 +84,9 @@ class Courier(Agent, kind="courier"):
 
     @handler
     def on_parcel(self, ctx: Context, parcel: Parcel) -> None:
-        if parcel.is_due:
+        if parcel.is_due and self.name.startswith("routed"):
+            ctx.send("courier/router", parcel)
+        elif parcel.is_due:
             ctx.send(ANN, parcel.withdrawal or parcel.deposit or parcel.gift)
         elif (delay := delays[self.name]) is not None:
             ctx.after(delay, replace(parcel, is_due=True))
@@ -202,6 +204,34 @@ async def test_an_undone_payment_waits_for_the_deposits_that_have_covered_it(clu
         await cluster.advance(5)
         assert (WORLD.paid, cluster[ANN].balance) == (200, 0)
         await assert_nothing_is_blocked(cluster)
+
+
+@pytest.mark.parametrize(("second", "balance"), [(Deposit(5), 35), (Withdraw("second", 20), 10)], ids=str)
+async def test_messages_that_one_sender_now_forwards_in_another_order_need_no_operator(cluster_of, second, balance):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, routed_first=Withdraw("first", 70), routed_second=second)
+        delays["routed_first"] = 3
+        await roll_back(cluster, epoch)
+        await cluster.advance(4)
+        assert cluster[ANN].balance == balance
+        await assert_nothing_is_blocked(cluster)
+
+
+@pytest.mark.parametrize("kind", [Account, Announcing])
+async def test_a_refused_withdrawal_that_its_sender_now_forwards_first_is_not_paid(cluster_of, kind):
+    """The sender's order must hold too, so an operator ends that withdrawal."""
+    async with cluster_of(kind) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, routed_first=Withdraw("first"), routed_second=Withdraw("second"))
+        delays["routed_first"] = 3
+        await roll_back(cluster, epoch)
+        await cluster.advance("1h")
+        assert WORLD.paid == 100
+        (turn,) = await cluster.client.blocked_turns(cause="undone")
+        await cluster.client.end_turns(turn)
+        await assert_nothing_is_blocked(cluster)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
 
 
 async def test_a_lost_deposit_delays_the_replay_only_briefly(cluster_of):
