@@ -8,7 +8,7 @@ Rules:
       Its defaults are those of its ``__init__``, or of its fields if it is a Django model.
     * A *client* counts by its class, because its pool and its counters differ in each process. That is a library's
       object that can be closed, has private attributes or holds a lock, or a library's record that holds a client.
-      If an object of the program's own class holds a lock or a socket, its credentials do not count.
+      If an object of the program's own class holds a lock or a socket, its caches and credentials do not count.
     * A library's *data*, such as a pandas row, also counts by content (`participant.agents.steps.heuristics.contents`).
     * A *long-lived* object, such as a module's variable, counts by its name. Other turns change it all the time.
     * A function counts by its name and its bound values.
@@ -177,6 +177,8 @@ class FormReader:
         self._name_of = name_of
         self._package = package
         self._compare_objects = compare_objects
+        self.path_of = name_of
+        """Also finds the parts of long-lived objects, which is slower."""
         self._ancestors: set[int] = set()
         self._objects: dict[int, int] = {}
         """The number of each plain object that was read. Reading it once keeps the time linear in any graph."""
@@ -341,25 +343,31 @@ class FormReader:
         if id(value) in self._objects:
             return f"(object {self._objects[id(value)]})"
         self._objects[id(value)] = len(self._objects)
-        form = self._object_with_handle(cls, attributes) if holds_handle else self._plain_object(cls, attributes)
+        form = self._object_with_handle(value, attributes) if holds_handle else self._plain_object(cls, attributes)
         connections = {id(part) for part in attributes.values() if _is_database(type(part))} if self.unknown else set()
         if not is_library and 0 < len(connections) < len(attributes):
             # A row is identified by its values, and not by the connection that has loaded it.
             self.unknown = [unknown for unknown in self.unknown if id(unknown) not in connections]
         return form
 
-    def _object_with_handle(self, cls: Any, attributes: Mapping[str, object]) -> Form:
-        """It may be an invoice with a lock, or a client with a key that rotates."""
+    def _object_with_handle(self, value: Any, attributes: Mapping[str, object]) -> Form:
+        """It may be an invoice with a lock, or a client with a cache and a key that rotates."""
         public = {name: part for name, part in attributes.items() if not name.endswith(STEP_CREDENTIALS)}
         tables = {name: part for name, part in public.items() if isinstance(part, (*_MAPPINGS, set))}
-        form = self._plain_object(cls, {name: part for name, part in public.items() if name not in tables})
-        if tables and self._compare_objects and not self._dumped_only:
+        form = self._plain_object(type(value), {name: part for name, part in public.items() if name not in tables})
+        tables = {name: part for name, part in tables.items() if "cache" not in name.lower()}
+        if not (tables and self._compare_objects) or self._dumped_only:
+            return form
+        self.has_contents = True
+        if path := self.path_of(value):
+            form[TABLES] = path  # other turns fill its tables
+        else:
             # A reader of their own leaves the other digests as they are stored.
             reader = FormReader(self._name_of, self._package, compare_objects=True)
             reader._ancestors = self._ancestors
+            reader.path_of = self.path_of
             form[TABLES] = {name: reader.read_bound(part) for name, part in tables.items()}
             self.unknown += reader.unknown
-            self.has_contents = True
         return form
 
     def _plain_object(self, cls: Any, attributes: Mapping[str, object]) -> Form:

@@ -6,6 +6,7 @@ closure that holds it, is only another spelling of the same call.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections import deque
 from contextlib import suppress
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 
     from participant.agents.steps.objects import Fixtures
 
+_CACHED_FUNCTION: Final[Any] = type(lru_cache(id))
 _PATH_DEPTH_MAX: Final = 3
 """Enough for ``services.client.chat.completions``."""
 _PATH_OBJECTS_MAX: Final = 500
@@ -72,9 +74,19 @@ def long_lived_path(agent: object, fixtures: Fixtures | None, value: object) -> 
     home = type(agent).__module__
     for module in dict.fromkeys((home, *_program_modules(home.partition(".")[0], len(sys.modules)))):
         namespace = dict(getattr(sys.modules.get(module), "__dict__", {}))
+        namespace |= dict(_cached_results(namespace))
         if path := _name_in(namespace, value) or _path_from(namespace, agent, value):
             return path
     return ""
+
+
+def _cached_results(namespace: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
+    """The objects that factories such as ``@functools.cache def get_client()`` have made. No factory runs."""
+    for name, factory in namespace.items():
+        if type(factory) is _CACHED_FUNCTION and factory.cache_info().currsize == 1:
+            with suppress(ValueError):  # a built-in class has no signature
+                if not inspect.signature(factory).parameters:
+                    yield f"{name}()", factory()
 
 
 def _path_from(roots: Mapping[str, object], agent: object, value: object) -> str:

@@ -52,6 +52,26 @@ class Account:
         return await pay(self.settings["payee"])
 
 
+@functools.cache
+def get_client():
+    return httpx.AsyncClient()
+
+
+@functools.lru_cache
+def get_sdk():
+    return Sdk()
+
+
+@functools.cache
+def get_account():
+    return Account("ann")
+
+
+@functools.cache
+def client_of(_tenant):
+    return httpx.AsyncClient()
+
+
 @dataclasses.dataclass
 class Upload:
     file: object
@@ -79,6 +99,7 @@ HIDING = {
     "a file in the program's own record": Upload,
     "a client that the turn has made": lambda _: httpx.AsyncClient(),
     "one of several long-lived clients": lambda _: BY_TENANT["ann"],
+    "a client that is cached for each tenant": lambda _: client_of("ann"),
     "a new resource of an SDK": lambda _: Resource(),
     "a response": lambda _: httpx.Response(200, text="ann"),
     "an upload": lambda _: httpx.Request("POST", HOST, files={"order": b"ann"}),
@@ -93,6 +114,8 @@ HARMLESS = {
     "the event loop": asyncio.get_running_loop,
     "a long-lived client": lambda: CLIENT,
     "a part of a long-lived client": lambda: SDK.payments.resource,
+    "a client from a cached factory": get_client,
+    "a part of such a client": lambda: get_sdk().payments.resource,
     "the program's own object with a lock": lambda: Account("ann"),
     "a request with a readable body": lambda: httpx.Request("POST", HOST, json={"payee": "ann"}),
     "plain attributes": lambda: SimpleNamespace(payee="ann"),
@@ -157,6 +180,17 @@ async def test_a_declaration_passes(tmp_path, order, options):
 async def test_an_object_that_hides_no_payee_passes_and_replays(tmp_path, make):
     async def body(ctx, _agent):
         return await ctx.step(partial(pay_with, make()))
+
+    async with redeployed(tmp_path, body, body) as turn:
+        assert await turn.result() == "receipt ann"
+    assert BOOK == ["ann"]
+
+
+async def test_other_turns_may_fill_the_dicts_of_a_cached_client(tmp_path):
+    async def body(ctx, _agent):
+        settings = get_account().settings
+        settings[len(settings)] = "from another turn"
+        return await ctx.step(get_account().pay)
 
     async with redeployed(tmp_path, body, body) as turn:
         assert await turn.result() == "receipt ann"
