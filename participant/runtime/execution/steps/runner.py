@@ -474,6 +474,7 @@ class StepRunner(Part):
             return
         history = RecoveryHistory(ancestry, self._fence().participant if logged else "")
         earlier = self.tokens.loading
+        self.undone.forget(hosts, shards)
         undone = self.tokens.expect(hosts, shards)
 
         async def learn() -> None:

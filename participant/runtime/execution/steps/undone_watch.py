@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.token_lookup import TokenLookup
     from protocol.envelope import Envelope
     from protocol.restore.ancestry import Ancestry
+    from protocol.shards import Shards
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -88,10 +89,19 @@ class UndoneWatch:
         self._watched = {}
         self._alerts = {}
 
+    def forget(self, hosts: Iterable[AgentHost], shards: Shards) -> None:
+        """Forget agents that return from another host, where they may have reached their side effects."""
+        returning = {host.id for host in hosts}
+        self._watched = {
+            agent: watched for agent, watched in self._watched.items() if agent not in returning and agent not in shards
+        }
+
     def learn(
         self, agents: Mapping[str, UndoneEffects], entries: Sequence[Entry], history: RecoveryHistory, base: int | None
     ) -> None:
         """Take the entries that were loaded for these agents. `base` is the epoch, if this load follows a rollback."""
+        if history.ancestry.incarnation != self._ledger.fence().incarnation:
+            return  # a rollback has overtaken this load, and has its own
         by_agent: dict[str, list[Entry]] = {}
         for entry in without_repeated_calls(entries, history.ancestry):
             if self._counts(entry, history, base):
@@ -296,12 +306,11 @@ class UndoneWatch:
         return list(self._alerts.values())
 
     def _refresh(self, now: int) -> None:
-        # An agent that has moved is watched by its new host, which alone sees it reach its steps.
+        # An agent that is not here stays, since none is here until a rollback has ended.
         self._watched = {
             agent: watched
             for agent, watched in self._watched.items()
             if watched.has_more or (watched.work.effects and (watched.work.binds or now < watched.alert_until))
-            if self._is_here(agent)
         }
         hosts: dict[str, AgentHost] = {host.id: host for host in self._hosts if host.id in self._watched}
         logged = self._alerts

@@ -1,12 +1,13 @@
 """After a rollback, no turn passes a side effect that it has undone, and a replay that repeats it needs no operator."""
 
+import asyncio
 from dataclasses import dataclass, replace
 
 import pytest
 
 from cleancut import Agent, Context, DidNotHappen, Refused, Rejected, Retry, handler, value
 from cleancut.testing import Cluster
-from participant.runtime.execution.steps import ledger_client, undone_watch
+from participant.runtime.execution.steps import ledger_client, token_lookup, undone_watch
 from participant.runtime.persistence.ledgers import view
 from tests.support.accounts import (
     WORLD,
@@ -465,6 +466,37 @@ async def test_a_block_and_its_end_outlast_a_crash(cluster_of, monkeypatch, inte
         await cluster.call(ANN, Withdraw("third", 1))
         assert WORLD.paid == 101
         await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_slow_read_of_the_ledger_from_before_the_rollback_does_not_end_the_block(cluster_of, monkeypatch):
+    read = token_lookup.TokenLookup._perhaps_undone
+    has_begun, may_end, has_ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def first_is_slow(*arguments):
+        entries = await read(*arguments)
+        if not has_begun.is_set():
+            has_begun.set()
+            await may_end.wait()
+            has_ended.set()
+        return entries
+
+    async with cluster_of(Account, durability="turn") as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first", 70))
+        delays["first"] = None
+        monkeypatch.setattr(token_lookup.TokenLookup, "_perhaps_undone", first_is_slow)
+        await cluster.crash("p1")
+        restarting = asyncio.ensure_future(cluster.resume())
+        await has_begun.wait()
+        await until(lambda: cluster.participants["p1"]._running().scheduler.running, "it has restarted")
+        await cluster.restore(epoch)
+        await until(cluster.participants["p1"]._running().steps.undone.blocked_agents, "it is blocked")
+        may_end.set()
+        await has_ended.wait()
+        await restarting
+        await cluster.send(ANN, Withdraw("second"))
+        await cluster.advance("1m")
+        assert WORLD.paid == 70
 
 
 async def test_a_payment_that_returns_after_its_write_off_is_not_made_again(cluster_of):
