@@ -6,6 +6,7 @@ step looks like hers, and gets her receipt. So a side effect that is bound to su
 
 These objects cannot be compared either, and pass:
     * one that only coordinates work, such as a lock or a framework's context (`heuristics.library_types`);
+    * a bare ``object()``, which has no content;
     * one of Cleancut's own, such as a workflow's handle, which a replay builds from its records;
     * a part of a long-lived object, such as ``client.chat.completions``. It counts by that path.
 """
@@ -30,7 +31,7 @@ def classify(unknown: Iterable[object], path_of: Callable[[object], str]) -> tup
     uncomparable = []
     for value in unknown:
         cls: Any = type(value)
-        if only_coordinates(cls) or is_own_class(cls):
+        if cls is object or only_coordinates(cls) or is_own_class(cls):
             continue
         if path := path_of(value):
             paths.append(path)

@@ -107,6 +107,7 @@ HIDING = {
 }
 HARMLESS = {
     "a lock": threading.Lock,
+    "a sentinel": object,
     "an asyncio lock": asyncio.Lock,
     "an event": asyncio.Event,
     "a semaphore": asyncio.Semaphore,
