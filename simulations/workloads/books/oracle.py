@@ -153,6 +153,8 @@ class Audit:
             return True
         if any(order.cancels for order in orders):
             return True  # the cancellation may now precede the timer
+        if orders[0].name in self.given_up and orders[0].ending in {"outage", "bounce"}:
+            return True  # it may now succeed, and book the money that a later order has paid out again
         # Input that has failed may now succeed. After an operator's restore, later input does not pass it.
         return was_restored and any(order.failures and order.route in {"input", "call"} for order in orders)
 
