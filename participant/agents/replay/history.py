@@ -26,7 +26,7 @@ from collections import Counter
 from copy import copy
 from enum import IntEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 
     from participant.effects.entries import Entry
     from protocol.envelope import Envelope
+
+_T = TypeVar("_T")
 
 PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
@@ -634,7 +636,7 @@ class ReplayHistory:
         lengths = written.events, written.calls, written.times, written.reads
         if not written.stale and lengths == self._lengths() and written.lines == len((self._frozen or self).lines):
             return
-        if not self._journal_pages:
+        if not self._journal_pages and (REPLAY_HISTORY, self.name, 0, b"") in journal:
             for position in [position for position in journal if position[:2] == (REPLAY_HISTORY, self.name)]:
                 del journal[position]
         page = FinishedStep(
@@ -669,12 +671,12 @@ class ReplayHistory:
         stored = self._frozen or self
         first = written.events
         new = stored.events[first:], self.calls[written.calls :], self._timed[written.times :]
-        reads = list(islice(self.reads.items(), written.reads, None))
+        reads = _items_after(self.reads, written.reads)
         written.events, written.calls, written.times, written.reads = self._lengths()
         failed_calls = list(written.failed_calls.items())
         written.failed_calls = {}
         written.stale = False
-        requests = list(islice(self.requests.items(), written.requests, None))
+        requests = _items_after(self.requests, written.requests)
         written.requests = len(self.requests)
         script = None
         if self.script_origin is not None:
@@ -715,6 +717,11 @@ def actions_in(journal: Iterable[FinishedStep]) -> dict[Position, bytes]:
         return {position: action for page in pages for position, action in decode_page(page).actions}
     except msgspec.DecodeError:
         return {}  # the run that reads this history logs the warning
+
+
+def _items_after(items: dict[bytes, _T], count: int) -> list[tuple[bytes, _T]]:
+    """All but the first `count` items. They are read from the end, so a page costs the same however many precede it."""
+    return list(islice(reversed(items.items()), max(0, len(items) - count)))[::-1]
 
 
 def _without(events: list[ReplayEvent], should_drop: Callable[[ReplayEvent], bool]) -> list[ReplayEvent]:

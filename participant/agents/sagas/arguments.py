@@ -17,10 +17,10 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from participant.agents.calls.answer_types import schema_of
 from participant.agents.steps.arguments import encoded_intent
 from participant.agents.steps.errors import class_name, classes_named
 from participant.effects.entries import intent_digest
-from participant.state.encoding.schema import Schema
 from protocol.errors import Unsavable, describe
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
@@ -103,7 +103,7 @@ class _Walk:
     def _leaf(self, value: object) -> object:
         cls = type(value)
         with suppress(TypeError, Unsavable):
-            data = str(value) if isinstance(value, PurePath) else Schema(cls).encode(value, "", "")
+            data = str(value) if isinstance(value, PurePath) else schema_of(cls).encode(value, "", "")
             self._classes[cls.__qualname__] = cls
             return [_VALUE, class_name(cls), data]
         return self._live_leaf(value, _digest_of(value))
@@ -123,7 +123,7 @@ class _Walk:
             return parts[0].decode(errors="surrogatepass")
         if tag == _VALUE:
             cls = self._class_named(parts[0])
-            return cls(parts[1]) if issubclass(cls, PurePath) else Schema(cls).decode(parts[1])
+            return cls(parts[1]) if issubclass(cls, PurePath) else schema_of(cls).decode(parts[1])
         if tag == _LIVE:
             return self._live_object(*parts)
         if tag == _DIGEST:

@@ -9,7 +9,6 @@ from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
 from participant.agents.sagas import machine, rules
 from participant.agents.sagas.arguments import SavedArguments
-from participant.runtime.execution.calls import call_requests
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
@@ -128,9 +127,3 @@ def _released_step_compensated(patcher: Patcher) -> None:
 def _inner_effect_ignored(patcher: Patcher) -> None:
     """A refused step is not compensated although a step inside it has acted."""
     patcher.method(TurnSagas, "has_acted_inside", lambda _: lambda self, call: False)
-
-
-@mutant("block-cancels-repeated-call", caught_by="I141", blind=False, workload="sagas")
-def _repeated_call_cancelled(patcher: Patcher) -> None:
-    """After a rollback, a cancellation stops a call that the replay needs to reach later actions."""
-    patcher.method(call_requests, "is_repeated", lambda _: lambda run, operation: False)

@@ -108,13 +108,17 @@ class InnerSteps:
         run = run_of(self.context)
         turn_id = self._call.turn_id
         journal = self.context.host.journals.get(turn_id, {})
+        note = f"{LAST_CALL}{run.last_request_id.hex()}" if run.last_request_id else ""
+        if not run.records.exist:
+            # All its steps are of this run. A search of the journal would make a loop over such steps quadratic.
+            own = [journal[position] for position in sorted(run.calls.asked) if position in journal]
+            return notes_with_usage(note, usage, self._call.nesting_id, sorted(own, key=lambda step: step.ended))
         # A request from before a crash was paid for, even if this run has not made it again.
         unreached = (
             entry
             for entry in run.top.nested.entries
             if entry.message_id == turn_id and (entry.kind.value, entry.name, entry.ordinal, entry.key) not in journal
         )
-        note = f"{LAST_CALL}{run.last_request_id.hex()}" if run.last_request_id else ""
         return notes_with_usage(note, usage, self._call.nesting_id, [*journal.values(), *unreached])
 
     def interrupt(self) -> None:
