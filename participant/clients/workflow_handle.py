@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
 
 from msgspec.structs import replace
 
-from participant.agents.calls.errors import CallFailed
+from participant.agents.calls.errors import CallCancelled, CallFailed
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.workflows.definition import Definition
 from participant.workflows.late import LateMessage, read_late_message
@@ -84,8 +84,18 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         if self._started_with is not None:
             result = await self._client.call(self.id, self._started_with, token=self._start_token, timeout=timeout)
         else:
-            result = self._definition.result_of(await self._await_end(timeout), self.id, for_client=True)
+            outcome = await self._await_end(timeout)
+            if outcome.state == NOT_STARTED and await self._was_cancelled(timeout):
+                raise CallCancelled(f"workflow {self.id} was cancelled")
+            result = self._definition.result_of(outcome, self.id, for_client=True)
         return result
+
+    async def _was_cancelled(self, seconds: float | None) -> bool:
+        """A start that is cancelled before it runs leaves no outcome, so only its task can tell."""
+        try:
+            return (await self._client.task(self.token).status(timeout=seconds)).state == "cancelled"
+        except (Refused, TimeoutError):
+            return False
 
     async def late_messages(self, *, timeout: float | None = 60) -> list[LateMessage]:
         """Return the messages and second starts that it has ended without receiving. They expire with its name."""

@@ -120,6 +120,8 @@ class CallRequests:
         if run.history.reads and (recorded_reply := run.history.reads.get(_read_key(request))):
             self._writer.update_entry(caller, request.type, request.id, answer=decode_answer(recorded_reply))
         note = decode_note(caller.entry(request.type, request.id).result)
+        if operation.sent and _lacks_reply(note) and not operation.is_repeated and is_repeated(run, operation):
+            note = await self._repeat_open_call(caller, context, operation, call)
         # A child has its own rules, and a wait for its end changes nothing.
         operation.awaits_callee = not (note.read or note.ends_with_wait or request.type == AWAIT_END)
         awaits_outcome = operation.awaits_callee and run.cancelling.is_deferred
@@ -191,6 +193,28 @@ class CallRequests:
         if run.workflow is not None:
             run.workflow.children.request_sent(request)
         return request
+
+    async def _repeat_open_call(
+        self, caller: CallingTurn, context: Context, operation: Operation, call: OutgoingCall
+    ) -> CallNote:
+        """Get a reply that a saga needs again. Its request is from before the rollback, and can be cancelled."""
+        request = operation.request
+        assert request is not None, "it is a call"
+        operation.is_repeated = call.is_repeated = True
+
+        def release() -> None:
+            # A cancelled task's request waits at its callee until the caller passes the cancellation on.
+            if not context.closed:
+                self._writer.cancel_calls(caller.host, [caller.entry(request.type, request.id)])
+
+        note = decode_note(caller.entry(request.type, request.id).result)
+        if note.answer is None:
+            run_of(context).cancelling.when_requested(release)
+            await self._wait(caller, self._begin_wait(caller, request, note), None)
+            note = decode_note(caller.entry(request.type, request.id).result)
+        if note.answer is not None and _lacks_reply(note):
+            self.send(caller, call, context.within, _as_repeated(request), read=False)
+        return decode_note(caller.entry(request.type, request.id).result)
 
     async def _match_earlier_runs(
         self, run: HandlerRun, operation: Operation, call: OutgoingCall, request: Envelope
@@ -386,6 +410,14 @@ def _has_never_left(run: HandlerRun, request: Envelope) -> bool:
     history = run.history
     has_all_records = run.store.ledger is not None and not run.context.host.unreachable_ledgers
     return has_all_records and history.standing is Standing.OWN and request.id not in history.requests
+
+
+def _lacks_reply(note: CallNote) -> bool:
+    """Whether a call is open, or was cancelled before its callee changed anything. The handler has seen neither."""
+    answer = note.answer
+    if note.error or note.read:
+        return False
+    return answer is None or (answer.reason == CANCELLED and not answer.has_changed)
 
 
 def _as_repeated(request: Envelope) -> Envelope:

@@ -126,6 +126,7 @@ class RunCancelling:
         self.event: Cancellation | None = None
         """The requested cancellation, if any. Only the handler's run has one, not the runs of its steps."""
         self._has_later_turns: bool | None = None
+        self._on_request: list[Callable[[], None]] = []
         self._cancelled_requests: set[bytes] = set()
 
     @property
@@ -158,11 +159,20 @@ class RunCancelling:
             return
         sequencer = self._state.sequencer
         self.event = Cancellation(sequencer, self.interrupt, seen=seen)
+        for callback in self._on_request:
+            sequencer.loop.call_soon(callback)  # this may run inside the state machine, where nothing can be sent
         if not seen:
             sequencer.cancel_callees = self.cancel_callees
             sequencer.report(CancellationRequested(self.event, self))
             sequencer.wake()
             self._store.load()
+
+    def when_requested(self, callback: Callable[[], None]) -> None:
+        """Call this once the turn is being cancelled, or now if it is."""
+        if self.is_requested:
+            callback()
+        else:
+            self._top._on_request.append(callback)
 
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""

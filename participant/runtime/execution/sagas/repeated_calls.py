@@ -5,6 +5,7 @@ cancellation now stopped the repeated request, the replay would never come to th
 
 So a request that an earlier run has seen answered is *repeated*: no cancellation reaches it or the calls of its callee,
 and the handler's own cancellation waits for its reply. This holds for all calls of a turn that has a saga.
+A request that was already in flight at the restored epoch is sent once more if a cancellation has dropped it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def is_repeated(run: HandlerRun, operation: Operation) -> bool:
-    """Whether a request that the journal lacks has been answered before, in a turn with a saga."""
+    """Whether a request whose reply the journal lacks has been answered before, in a turn with a saga."""
     top = run.top
     if top.sagas is None and not top.history.has_saga_after_reply:
         return False

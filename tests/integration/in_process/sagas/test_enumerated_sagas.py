@@ -204,12 +204,9 @@ async def test_a_saga_pays_all_or_nothing(tmp_path, form, actions, ending, fault
             bank.fee = 900
             await (cluster.restore() if "rollback" in fault else cluster.resume())
         if "cancel" in fault:
-            cancelling = asyncio.ensure_future(trip.task.cancel())
-            await asyncio.wait([cancelling], timeout=0.05)  # its answer may wait for the request
+            await trip.task.cancel()
         bank.proceed.set()
         await cluster.advance("10m")
-        if "cancel" in fault:
-            await cancelling
         assert [turn.reason for turn in await cluster.client.blocked_turns()] == []
         assert [letter.reason for letter in cluster.dead_letters] == []
 

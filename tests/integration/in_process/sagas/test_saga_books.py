@@ -402,3 +402,38 @@ async def test_a_saga_that_is_refused_and_cancelled_at_once_has_one_result(tmp_p
         )
     assert type(first) is type(by_name)
     assert isinstance(first, Rejected | CallCancelled)
+
+
+async def test_a_call_that_was_in_flight_at_the_restored_epoch_is_answered_again(form, tmp_path):
+    async def program(ctx, planner):
+        async with ctx.saga() as saga:
+            await booking(saga, "car")
+            await reservation(saga)
+            await booking(saga, "flight")
+            await ctx.sleep("1d")
+
+    reserved = agency.delay("reserve budget")
+    async with running(program, form, tmp_path, durability="epoch") as trip:
+        await agency.reached("reserve budget")
+        in_flight = await trip.cluster.epoch()
+        reserved.set()
+        await trip.cluster.advance(1)
+        agency.errors["cancel flight"] = ConnectionError("down")
+        await trip.task.cancel()
+        await trip.cluster.advance(1)
+        await trip.cluster.crash("p1")
+        agency.errors.clear()
+        await trip.cluster.restore(in_flight)
+        await trip.cluster.advance(90)
+        assert not trip.failure
+        assert trip.cluster["budget/it"].reserved == 0
+    assert agency.log[-3:] == ["cancel flight", "release budget", "cancel car"]
+
+
+async def test_a_workflow_that_was_cancelled_before_it_ran_says_so_by_its_name(tmp_path):
+    async with Cluster(hosts=[agency_trip], local=tmp_path) as cluster:
+        handle = await cluster.client.start(agency_trip, "ann")
+        await handle.cancel()
+        for asked in (handle, cluster.client.workflow(agency_trip, "ann")):
+            with pytest.raises(CallCancelled):
+                await asked.result()
