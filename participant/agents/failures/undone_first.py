@@ -342,6 +342,10 @@ class UndoneWork:
         is_replayed = name == self._due(host) or name in self._by_turn or name == self._calling
         return not (is_replayed or half_done.effects_of(host, message))
 
+    def is_due(self, host: AgentHost, turn_id: bytes) -> bool:
+        """Whether a turn has the state that it had before the rollback."""
+        return turn_id[:NAME_BYTES] == self._due(host)
+
     def _due(self, host: AgentHost) -> bytes:
         return self._order.due(host) if self._binding else b""
 

@@ -228,13 +228,18 @@ class UndoneWatch:
         """Account for the entries that a turn is about to close. It may have replayed an error without its entry.
 
         A cancelled turn also closes those that it has not reached. The rules of cancellations answer for them.
+        A turn that has run on its original state closes those without an outcome, which stay listed as in doubt. The
+        rules of replay let it skip only what a failed attempt has given up, as they would without a rollback.
         """
         if (watched := self._watched.get(context.self_id)) is None:
             return
-        if context.cancelled:
-            tokens.update(dict.fromkeys(watched.work.effects_of(context.turn_id)))
+        work = watched.work
+        for token in work.effects_of(context.turn_id):
+            is_given_up = not work.effects[token].is_finished and work.is_due(context.host, context.turn_id)
+            if context.cancelled or is_given_up:
+                tokens[token] = None
         for token in tokens:
-            watched.work.accounted_for(token)
+            work.accounted_for(token)
 
     def outcome_known(self, entry: Entry) -> None:
         """Release the agent that waits for a step, if that has turned out not to have happened."""
