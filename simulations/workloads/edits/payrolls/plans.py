@@ -81,12 +81,22 @@ class Plan(msgspec.Struct, frozen=True):
         return is_deployed_workflow and SPELLINGS[self.spelling].payee == "argument"
 
 
+_LOOKS_REWORDED: Final = Plan(
+    kind="payroll", spelling="argument", edit="swap", changes_code=True, waits=("question", "question"), patch_at=0
+)
+"""After a deploy during the first question, the second payee's step takes the first one's record. Only row 5 notices.
+A random plan is too seldom of this kind."""
+
+
 def generate_plan(random: Prng) -> Plan:
     """Generate a payroll for which the rule promises each payee's own receipt."""
     while True:
         plan = _any_plan(random)
-        if plan.edit == "none" and not plan.changes_code and plan.spelling in {"iterator", "address", "closure"}:
-            return msgspec.structs.replace(plan, edit=UNRELATED_EDIT)
+        if plan.edit == "none" and not plan.changes_code:
+            if plan.spelling == "closure":
+                return msgspec.structs.replace(plan, edit=UNRELATED_EDIT)
+            if plan.spelling in {"iterator", "address", "request"}:
+                return _LOOKS_REWORDED
         if _is_decidable(plan):
             return plan
 
