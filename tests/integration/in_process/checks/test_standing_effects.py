@@ -18,6 +18,8 @@ from cleancut import (
     Happened,
     NotDone,
     Participant,
+    Quantity,
+    Refused,
     Rejected,
     Retry,
     StepFailed,
@@ -810,3 +812,31 @@ async def test_a_cancelled_fallback_with_nothing_to_compensate_ends_its_workflow
     with pytest.raises(CallFailed, match="cancelled"):
         await run.result(timeout=20)
     assert not site.participant.dead_letters
+
+
+@pytest.mark.parametrize("sends", [False, True])
+async def test_a_workflow_that_is_cancelled_during_its_last_payment_is_done(site, sends):
+    @program
+    async def pay_and_return(_, ctx):
+        await paying(ctx)
+        if sends:
+            ctx.send(SHOP, Run("quote"))
+        return "paid"
+
+    site.bank.is_open.clear()
+    run = await site.team.start(order, "7", "pay_and_return")
+    await site.reached("asked 100")
+    await run.cancel()
+    site.bank.is_open.set()
+    assert await run.result(timeout=20) == "paid"
+
+
+# --- totals -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_total_has_a_doubt_while_the_caller_of_a_half_committed_deposit_is_stopped(site):
+    money = Quantity({Shop: "balance"}, {Run: lambda run: 100 * run.program.startswith("deposit")})
+    site.start(then_reject(calling("deposit_and_refuse")))
+    await site.stop_reason()
+    with pytest.raises(Refused, match="has committed a part of Run"):
+        await site.team.total(money)
