@@ -579,6 +579,7 @@ async def test_a_cleanup_may_not_follow_an_adapters_commit(tmp_path, cleans_up, 
         except asyncio.CancelledError:
             if ctx.cancelled and who == cleans_up:
                 await ctx.step(pay)
+            if ctx.cancelled and who == "caller":
                 ctx.write_off()
             raise
 
