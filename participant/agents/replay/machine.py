@@ -405,6 +405,8 @@ class ReplayMachine:
         if self._cancellation_awaits_call():
             self._stuck.restart()  # a step has a time limit of its own, and a callee has answered before
             return _POLL
+        if CANCELLATION in self.ready and self.timeouts is not None and self.timeouts.enclose_any(self._unreached):
+            self._stuck.restart()  # the handler's own timeout limits this wait, as it does without a cancellation
         if self._stuck.poll(self._now):
             # Held calls get a timeout of their own, or they would start during the cleanup.
             # That timeout stays expired, so that the later calls of their tasks do not each wait again.

@@ -51,6 +51,12 @@ class Timeouts:
         timeouts = (timeout for name in lanes for timeout in self._by_lane.get(name, {}).values())
         return tuple(RecordedTimeout(timeout.position, round(timeout.seconds, 3)) for timeout in timeouts)
 
+    def enclose_any(self, unreached: Unreached) -> bool:
+        """Whether the run has time left to reach a call that an earlier run made inside an open timeout."""
+        timeouts = (timeout for in_lane in self._by_lane.values() for timeout in in_lane.values())
+        running = (timeout for timeout in timeouts if timeout not in self._given_up)
+        return any(unreached.are_inside(timeout.position, timeout.seconds) for timeout in running)
+
     def review(self, ready: dict[Position, Wait], unreached: Unreached, now: float) -> list[Wait]:
         """Take the overdue timeouts out of `ready`, and put those back that expire anyway. Return those to restart."""
         if self._by_lane:

@@ -281,7 +281,7 @@ async def test_no_key_reaches_a_caller_a_file_or_the_log(tmp_path, server, caplo
                 await model_step(getattr(server, client), retry=None)
             except Exception as raised:  # noqa: BLE001 - each client has its own
                 seen.append(repr(raised))
-            await ctx.step(time.time)
+            await ctx.step(time.time, repeatable=True)
         await model_step(getattr(server, client), about=1, retry=None)
 
     async with desk(tmp_path, run) as host:

@@ -62,6 +62,11 @@ def test_a_faster_replay_is_not_held_for_the_payment_that_a_timeout_has_prevente
     assert run(case).verdict == Verdict.RIGHT
 
 
+def test_a_cancellation_waits_for_a_slow_replay_inside_the_handlers_own_timeout():
+    faults = (Fault(Kind.LATE, "card0"), Fault(Kind.CANCEL, "end"), Fault(Kind.SLOW, "limit0"))
+    assert run(Case("account", ("timed",), faults)).outcome.ending == "finished"
+
+
 def test_the_tables_have_exactly_the_enumerated_programs():
     expected = {path: tables.headings_in(path) for path in map(tables.path_of, PARTS)}
     assert {path: list(tables.read(path)) for path in tables.FOLDER.glob("*.txt")} == expected

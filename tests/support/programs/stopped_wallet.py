@@ -23,9 +23,13 @@ class Buy:
     waits: bool = False
 
 
-async def pay(cents: int, token: str) -> None:
+def enter(cents: int) -> None:
     with BANK.open("a") as book:
         print(cents, file=book)
+
+
+async def pay(cents: int, token: str) -> None:
+    enter(cents)
     await bank_answers.wait()
 
 

@@ -543,6 +543,38 @@ async def test_a_cancellation_at_a_later_wait_stops_the_agent_until_a_deploy_dec
         assert (await site.balance(), bank.total) == (100, 0)
 
 
+@pytest.mark.parametrize("ending", [Rejected, CallCancelled])
+async def test_a_commit_before_the_ending_books_every_payment_of_a_stopped_batch(bank, tmp_path, ending):
+    commits = False
+
+    @program
+    async def batch(agent, ctx):
+        try:
+            for cents in (30, 40):
+                await ctx.step(pay, cents, idempotent=True)
+                agent.balance -= cents
+            if ending is Rejected:
+                raise Rejected("too dear")
+            await long_wait(ctx)
+        except (Rejected, asyncio.CancelledError):
+            if commits:
+                await ctx.commit()
+            raise
+
+    async with opened(tmp_path) as site:
+        if ending is Rejected:
+            site.start(batch)
+        else:
+            await site.cancel_at_wait(batch)
+        assert "just before this ending, use ctx.commit()" in await site.stop_reason()
+    commits = True
+    async with opened(tmp_path) as site:
+        await site.participant.resume_agent(ANN)
+        with pytest.raises(ending):
+            await site.start(batch)
+        assert (await site.balance(), bank.total) == (30, 70)
+
+
 async def test_a_cancelled_callee_that_has_done_nothing_frees_its_caller(site):
     @program
     async def call_and_book(agent, ctx):
