@@ -76,22 +76,21 @@ def test_after_a_kill_the_cleanup_knows_of_a_payment_in_tools_that_were_stopped_
     assert rig.run(*program) == [["paid"]]
 
 
-async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_cleans_up(tmp_path):
+async def test_a_running_tool_does_not_begin_to_take_steps_after_its_turn_is_cancelled(tmp_path):
     begun = asyncio.Event()
-    cleaning_up = asyncio.Event()
+    cancelled = asyncio.Event()
     over = asyncio.Event()
     paid = []
 
     async def clerk():
         begun.set()
         try:
-            await cleaning_up.wait()
+            await cancelled.wait()
             paid.append(await current().step(pay))
         finally:
             over.set()
 
     async def clean_up(_):
-        cleaning_up.set()
         await over.wait()
         paid.append(await in_tools(1, lambda: current().step(str, "refunded")))
 
@@ -101,6 +100,7 @@ async def test_a_tool_does_not_begin_to_take_steps_while_its_turn_cleans_up(tmp_
         await host.ingest("desk/ann", Say("go"))
         await begun.wait()
         await host.cancel("desk/ann")
+        cancelled.set()
         await until(lambda: "refunded" in paid)
     assert paid == ["refunded"]
 
