@@ -547,15 +547,18 @@ async def test_a_cancellation_at_a_later_wait_stops_the_agent_until_a_deploy_dec
 async def test_a_commit_before_the_ending_books_every_payment_of_a_stopped_batch(bank, tmp_path, ending):
     commits = False
 
+    async def buy(agent, ctx):
+        for cents in (30, 40):
+            await ctx.step(pay, cents, idempotent=True)
+            agent.balance -= cents
+        if ending is Rejected:
+            raise Rejected("too dear")
+        await long_wait(ctx)
+
     @program
     async def batch(agent, ctx):
         try:
-            for cents in (30, 40):
-                await ctx.step(pay, cents, idempotent=True)
-                agent.balance -= cents
-            if ending is Rejected:
-                raise Rejected("too dear")
-            await long_wait(ctx)
+            await buy(agent, ctx)
         except (Rejected, asyncio.CancelledError):
             if commits:
                 await ctx.commit()
