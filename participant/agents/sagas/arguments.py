@@ -101,7 +101,7 @@ class _Walk:
         return [cls.__name__, items]
 
     def _leaf(self, value: object) -> object:
-        cls = type(value)
+        cls: Any = type(value)
         with suppress(TypeError, Unsavable):
             data = str(value) if isinstance(value, PurePath) else schema_of(cls).encode(value, "", "")
             self._classes[cls.__qualname__] = cls
@@ -122,7 +122,7 @@ class _Walk:
         if tag == _TEXT:
             return parts[0].decode(errors="surrogatepass")
         if tag == _VALUE:
-            cls = self._class_named(parts[0])
+            cls: Any = self._class_named(parts[0])
             return cls(parts[1]) if issubclass(cls, PurePath) else schema_of(cls).decode(parts[1])
         if tag == _LIVE:
             return self._live_object(*parts)

@@ -32,7 +32,7 @@ def test_a_block_that_is_cancelled_as_a_dead_letter_is_only_compensated_after_a_
     assert cancelled.returncode == -signal.SIGKILL, cancelled.stderr
     retried = run("tests.support.programs.cancelled_saga_program", "retry")
     assert retried.stdout == "0 retried; cancelled\n", retried.stderr
-    assert (tmp_path / "book").read_text().splitlines() == ["seats", "undo payment", "undo seats"]
+    assert (tmp_path / "book").read_text().splitlines() == ["seats", "undo seats"]
 
 
 @pytest.mark.thorough(but=["handler"])

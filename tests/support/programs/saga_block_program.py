@@ -57,7 +57,7 @@ async def buy(ctx: Context) -> None:
     async with ctx.saga() as saga:
         await saga.call("budget/it", Reserve(5), compensate=Reserve(-5))
         for what in ("order", "pay", "ship"):
-            await saga.step(do, what, compensate=undo)
+            await saga.step(do, what, compensate=undo, idempotent_compensation=True)
 
 
 @workflow
