@@ -1,4 +1,4 @@
-"""A user edits and regenerates the messages of coding agents, which have no ``cut_off=`` rules.
+"""A user edits and regenerates the messages of coding agents, whose shell tool is declared safe to repeat.
 
 Each message is a JSON list of tool calls. The model makes them in order, and replies with their results.
 """
@@ -25,6 +25,7 @@ from tests.support.programs.chat_desk import body
 
 agents.set_tracing_disabled(True)
 PAID = []
+RULES = {"execute": "repeat"}
 TESTS = f"{sys.executable} -BSc 'import lib; print(lib.dumps([1]), lib.VERSION)' 2>&1 | tail -1"
 COMMANDS = [
     "sed -i 's/ *$//; s/^VERSION=/VERSION = /' lib/*.py; tail -1 lib/__init__.py",
@@ -49,7 +50,7 @@ def execute(command: str) -> str:
 async def break_the_code(folder, framework):
     os.chdir(Path(folder).parent)
     tools = [execute, pay]
-    settings = {"workspace": "./project", "undo": 5}
+    settings = {"workspace": "./project", "undo": 5, "cut_off": RULES}
     if framework == "langgraph":
         coder = langgraph.kind("coder", create_agent(ChatOpenAI(model="m"), tools), **settings)
     elif framework == "pydantic_ai":
@@ -91,7 +92,7 @@ async def edit_messages(folder, count, shared):
     shell("git config branch.side.remote origin; git config branch.side.merge refs/heads/main", Path("project"))
     backend = WatchedBackend(root_dir="./project", env={"PATH": os.environ["PATH"], **GIT_ENVIRONMENT})
     graph = create_deep_agent(ChatOpenAI(model="m"), [pay], backend=backend)
-    coder = langgraph.kind("coder", graph, workspace=workspace("./project", shared=shared), undo=50)
+    coder = langgraph.kind("coder", graph, workspace=workspace("./project", shared=shared), undo=50, cut_off=RULES)
     async with Participant(hosts=[coder], folder=folder) as team:
         app = chat.ai_sdk("coder", team.client, conversation=lambda _, chat_id: chat_id, revert_files=True)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as http:
