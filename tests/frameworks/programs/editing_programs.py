@@ -1,4 +1,4 @@
-"""A user edits and regenerates the messages of coding agents, whose shell tool is declared safe to repeat.
+"""A user edits and regenerates the messages of coding agents, whose shell and file tools are declared safe to repeat.
 
 Each message is a JSON list of tool calls. The model makes them in order, and replies with their results.
 """
@@ -92,7 +92,13 @@ async def edit_messages(folder, count, shared):
     shell("git config branch.side.remote origin; git config branch.side.merge refs/heads/main", Path("project"))
     backend = WatchedBackend(root_dir="./project", env={"PATH": os.environ["PATH"], **GIT_ENVIRONMENT})
     graph = create_deep_agent(ChatOpenAI(model="m"), [pay], backend=backend)
-    coder = langgraph.kind("coder", graph, workspace=workspace("./project", shared=shared), undo=50, cut_off=RULES)
+    coder = langgraph.kind(
+        "coder",
+        graph,
+        workspace=workspace("./project", shared=shared),
+        undo=50,
+        cut_off=RULES | {"write_file": "repeat"},
+    )
     async with Participant(hosts=[coder], folder=folder) as team:
         app = chat.ai_sdk("coder", team.client, conversation=lambda _, chat_id: chat_id, revert_files=True)
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as http:
