@@ -277,7 +277,9 @@ class TaskService:
     async def _retry(self, token: str, by: str, *, confirmed: bool) -> TaskStatus:
         control = self._ledger.state.tasks.get(token)
         if control is not None and control.cancels_all:
-            remedy = "start it again with a new token. `cleancut dead-letters retry` lets its dead letters clean up"
+            remedy = (
+                "`cleancut dead-letters retry` lets its dead letters clean up. A new token would repeat all its work"
+            )
             raise Refused("task-cancelled", f"task {token!a} is cancelled; {remedy}")
         result = BulkResult()
         await self.bulk.wait_for_handovers()

@@ -104,12 +104,14 @@ class Compensations:
             return
         has_cancelled_callee = any(position[0] == CALL and position in run.records.journal for position in lost)
         can_finish = run.cancelling.can_be_postponed and not has_cancelled_callee
+        if can_finish:
+            remedy = f"To finish that, run `cleancut dead-letters retry --agent {context.self_id}`"
+        else:
+            remedy = "Do that by hand, and drop this dead letter"
         mistake = (
             f"workflow {context.self_id} has {describe_effects(effects) if effects else 'sent a message'}, and its "
             f"{'cancellation' if run.cancelled else 'rejection'} has given up {', '.join(lost.values())}, which began "
-            "while an error was being handled. "
-            f"{'Retry this dead letter to finish that' if can_finish else 'Do that by hand, and drop this dead letter'}"
-            ". ctx.saga() finishes its compensations by itself"
+            f"while an error was being handled. {remedy}. ctx.saga() finishes its compensations by itself"
         )
         if context.waives(checks.ABANDONED_COMPENSATION, mistake):
             return

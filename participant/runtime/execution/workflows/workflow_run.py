@@ -254,7 +254,8 @@ class WorkflowRun:
         if actions:
             own_error = "" if final else _summary(error)
             failure = LastFailure(failure.progress, tuple(final), actions, history.failures, own_error=own_error)
-            turn.failure_note = _how_to_confirm(self._context, actions)
+            if not _is_cancelled(self._context):  # `task retry` refuses it, and its cleanup needs no confirmation
+                turn.failure_note = _how_to_confirm(self._context, actions)
         if failure != self._last_failure:
             self._exchanges.write(self._context.host, failure.to_entry(self._context.turn_id))
 
@@ -310,12 +311,16 @@ class WorkflowRun:
 def refuse_unconfirmed_retry(context: Context) -> None:
     """Fail again with the function's own error, if it has acted on that. A replay may not raise it again."""
     journal = context.host.journals.get(context.turn_id, {})
-    if FAILURE_POSITION not in journal or CANCELLATION in journal:
+    if FAILURE_POSITION not in journal or _is_cancelled(context):
         return
     failure = last_failure([journal[FAILURE_POSITION]])
     can_be_confirmed = bool(context.origin)  # only a task can
     if failure.own_error and can_be_confirmed and not failure.is_confirmed:
         raise Unhandled(f"{failure.own_error}. {_how_to_confirm(context, failure.actions)}")
+
+
+def _is_cancelled(context: Context) -> bool:
+    return CANCELLATION in context.host.journals.get(context.turn_id, {})
 
 
 def _how_to_confirm(context: Context, actions: str) -> str:

@@ -1,6 +1,9 @@
 """No turn is dropped while its side effects stand, and a harmless rejection or cancellation stops no agent."""
 
 import asyncio
+import re
+import subprocess
+import sys
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
@@ -193,6 +196,11 @@ def bank():
 async def site(bank, tmp_path):
     async with opened(tmp_path) as site:
         yield site
+
+
+async def command(folder, line):
+    arguments = [sys.executable, "-m", "cleancut", *line.split(), "--dir", str(folder)]
+    return (await asyncio.to_thread(subprocess.run, arguments, capture_output=True, text=True, check=True)).stdout
 
 
 async def long_wait(ctx):
@@ -829,6 +837,36 @@ async def test_a_retry_finishes_the_compensation_that_a_cancellation_has_given_u
     await site.participant.retry_dead_letters()
     await site.reached("refunded 100")
     await until(lambda: not site.participant.dead_letters)
+    assert site.bank.total == 0
+
+
+async def test_a_cancelled_refund_names_only_the_command_that_finishes_it(site, tmp_path):
+    is_down = True
+
+    async def take_back(token: str) -> None:
+        if is_down:
+            banks[-1].log.append("waits")
+            raise NotDone("connection refused")
+        await refund(100, token)
+
+    @program
+    async def refund_by_hand(_, ctx):
+        await ctx.step(pay, 100, idempotent=True)
+        try:
+            await ctx.step(decline)
+        except StepFailed:
+            await ctx.step(take_back, idempotent=True, retry=PATIENT)
+
+    run = await site.team.start(order, "7", "refund_by_hand")
+    await site.reached("waits")
+    await run.cancel()
+    (letter,) = await until(lambda: site.participant.dead_letters)
+    assert "ran take_back" not in letter.reason
+    (remedy,) = re.findall(r"`cleancut (.*?)`", letter.reason)
+
+    is_down = False
+    await command(tmp_path, remedy)
+    await site.reached("refunded 100")
     assert site.bank.total == 0
 
 
