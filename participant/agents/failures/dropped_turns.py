@@ -27,7 +27,7 @@ from participant.agents.hosting.cancelling import mark_of, why_left_out
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import IN_ACTION
-from participant.effects.entries import plain_name
+from participant.effects.entries import Kind, plain_name
 from protocol import checks
 from protocol.calls import UNDO_PREFIX
 
@@ -95,6 +95,11 @@ def stays_parked(turn: Turn) -> bool:
 
 
 def _advice(effects: Effects) -> str:
+    if any(position[0] == Kind.STEP and not effect.is_finished for position, effect in effects.items()):
+        return (
+            "`cleancut steps list --in-doubt` shows what has no outcome. Record that with `cleancut steps settle`, "
+            "and then run `cleancut agent resume`. "
+        )
     if not any(effect.is_finished for effect in effects.values()):
         return "Once its outcome is known, `cleancut agent resume` continues the turn. "
     return f"{advice}. " if (advice := advise_repeatable(effects)) else ""

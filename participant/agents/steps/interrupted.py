@@ -89,6 +89,12 @@ def retries_by_itself(entry: Entry, resumable: set[str]) -> bool:
     return _recovers(entry, resumable)
 
 
+def may_need_settling(entry: Entry, resumable: set[str]) -> bool:
+    """Whether the outcome of a step that `retries_by_itself` matters, if its turn does not continue."""
+    traits = decode_traits(entry.traits)
+    return not (traits.harmless or traits.repeatable or entry.token in resumable)
+
+
 def _recovers(entry: Entry, resumable: set[str]) -> bool:
     traits = decode_traits(entry.traits)
     # Records of data format 4 and older lack `recovers`.

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, assert_never
 
 import msgspec
 
-from participant.agents.steps.interrupted import resumable_tools, retries_by_itself
+from participant.agents.steps.interrupted import may_need_settling, resumable_tools, retries_by_itself
 from participant.agents.steps.rules import DidNotHappen, encode_given
 from participant.effects.documents import (
     MARKS_SEARCHED,
@@ -280,6 +280,7 @@ class OperatorAnswers:
         harmless = await steps.tools_needing_no_decision(entries)
         resumable = resumable_tools(self._steps_begun(entries), entries)
         marks = Marks([*entries, *newest])
+        stopped_turns = {host.mailbox[0][0].turn_id for host in self._hosts if host.stopped and host.mailbox}
 
         def rows() -> Iterator[dict[str, Any]]:
             # Entries are sorted oldest first, so merging from the end builds the newest page without a full scan.
@@ -294,7 +295,9 @@ class OperatorAnswers:
                 if entry.token not in parked and (entry.token in harmless or steps.needs_no_end(entry)):
                     status = ""
                 if status in {IN_DOUBT, CLAIMED} and entry.token not in parked and retries_by_itself(entry, resumable):
-                    status = RETRYING
+                    # Nothing repeats a side effect of a turn that has stopped its agent.
+                    is_left_open = entry.message_id in stopped_turns and may_need_settling(entry, resumable)
+                    status = status if is_left_open else RETRYING
                 if query.in_doubt and status not in {IN_DOUBT, DIVERGED, CLAIMED}:
                     continue
                 if before is None or cursor(entry) < before:

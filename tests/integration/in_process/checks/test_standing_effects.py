@@ -621,6 +621,28 @@ async def test_a_cancelled_payment_in_doubt_is_booked_as_an_operator_settles_it(
     assert (await site.balance(), site.bank.log) == (balance, ["asked 100"])
 
 
+async def test_a_payment_that_a_cancellation_leaves_in_doubt_is_listed(site, tmp_path):
+    @program
+    async def pay_twice(_, ctx):
+        await ctx.step(pay, 1, idempotent=True)
+        site.bank.error = ConnectionError("reset")
+        await ctx.step(pay, 100, idempotent=True, retry=PATIENT)
+
+    site.start(pay_twice)
+    await site.reached("asked 100")
+    assert "nothing is in doubt" in await command(tmp_path, "steps list --in-doubt")  # it is still being retried
+
+    assert await site.participant.cancel(ANN, "t")
+    reason = await site.stop_reason()
+    assert STANDING in reason
+    assert "`cleancut steps settle`" in reason
+    (token,) = re.findall(r"^[0-9a-f]{32}", await command(tmp_path, "steps list --in-doubt"), re.MULTILINE)
+
+    await site.participant.settle(token, DidNotHappen())
+    await site.participant.resume_agent(ANN)
+    await until(lambda: "has finished pay, and is cancelled" in site.participant.stopped.get(ANN, ""))
+
+
 async def test_a_payment_that_outlives_a_failed_attempt_is_not_forgotten(site):
     @program
     async def pay_beside_an_outage(agent, ctx):
