@@ -41,6 +41,14 @@ _LOOKUP_SECONDS: Final = 2.0
 _FINAL_TASK_STATES: Final = {DONE: "done", REJECTED: "failed", CANCELLED: "cancelled"}
 
 
+def _as_ended(status: TaskStatus, outcome: Outcome) -> TaskStatus:
+    """Agree with `WorkflowHandle.result` if a cancellation has come too late to keep the function from returning."""
+    is_same_run = outcome.task in {"", status.token}
+    if status.state == "cancelled" and outcome.state == DONE and is_same_run:
+        return replace(status, state="done")
+    return status
+
+
 class WorkflowHandle(TaskHandle, Generic[R]):
     """A workflow and its task. Get one from `Client.start`, `Client.workflow` or `Client.workflows`."""
 
@@ -69,7 +77,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         status = await self._or_ended(self._client.task(outcome.task or self.token).status(timeout=timeout), outcome)
         if status.finished and outcome.state in {NOT_STARTED, RUNNING}:
             outcome = await self._describe(timeout)
-        return replace(status, status=outcome.status)
+        return replace(_as_ended(status, outcome), status=outcome.status)
 
     async def result(self, timeout: float | None = None) -> R:
         """Wait for the function's return value. A timeout does not affect the workflow.
@@ -104,7 +112,11 @@ class WorkflowHandle(TaskHandle, Generic[R]):
 
     async def wait(self, timeout: float | None = None) -> TaskStatus:
         """Wait until the workflow's task has finished, and return its status."""
-        return await self._on_own_task(partial(super().wait, timeout), timeout)
+        status = await self._on_own_task(partial(super().wait, timeout), timeout)
+        if status.state == "cancelled":
+            with suppress(TimeoutError, Refused, CallFailed):
+                return _as_ended(status, await self._describe(_LOOKUP_SECONDS))
+        return status
 
     async def _act(self, action: TaskAction, seconds: float | None) -> TaskStatus:
         return await self._on_own_task(partial(super()._act, action, seconds), seconds)

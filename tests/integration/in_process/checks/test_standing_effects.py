@@ -892,6 +892,22 @@ async def test_a_cancelled_refund_names_only_the_command_that_finishes_it(site, 
     assert site.bank.total == 0
 
 
+async def test_a_workflow_that_returns_despite_its_cancellation_is_done(site):
+    @program
+    async def pay_last(_, ctx):
+        await ctx.step(pay, 100, idempotent=True)
+        return "receipt"
+
+    site.bank.is_open.clear()
+    run = await site.team.start(order, "7", "pay_last")
+    await site.reached("asked 100")
+    await run.cancel()
+    site.bank.is_open.set()
+    assert await run.result(timeout=20) == "receipt"
+    assert (await run.status()).state == "done"
+    assert (await run.wait(20)).state == "done"
+
+
 async def test_a_cancelled_fallback_with_nothing_to_compensate_ends_its_workflow(site):
     @program
     async def try_two_banks(_, ctx):
