@@ -125,7 +125,7 @@ def advise_repeatable(effects: Effects) -> str:
     if not reads:
         return ""
     which = reads[0] if len(set(reads)) == 1 else f"one of {_names(reads)}"
-    return f"If {which} only reads, pass repeatable=True, so that it is no side effect"
+    return f"If {which} only reads, pass repeatable=True, which allows it to run twice"
 
 
 def _names(names: Iterable[str]) -> str:
