@@ -14,6 +14,8 @@ While an agent has such side effects (`participant.agents.failures.undone_effect
     6. Each sender's messages keep their order, except where the rollback itself has changed it (`_Hold`). If an
        agent now sends a change ahead of the due turn, the recorded order cannot be kept, and counts as unknown.
     7. A turn may take its own undone results out of order, but has no new side effect ahead of an older undone one.
+    8. Input that a restore has left out does not return, so an equal step of another turn is no repetition of its own.
+       While one of its side effects binds, taking another turn's result counts as a new side effect.
 """
 
 from __future__ import annotations
@@ -77,11 +79,15 @@ class UndoneWork:
         effects: The side effects, oldest first.
         order: The recorded order of their turns.
         last_restore: See `Ancestry.last_restore`.
+        left_out: The ids of the entries whose input a restore has left out.
     """
 
-    def __init__(self, effects: Iterable[UndoneEffect], order: TurnOrder, last_restore: int) -> None:
+    def __init__(
+        self, effects: Iterable[UndoneEffect], order: TurnOrder, last_restore: int, left_out: Iterable[str] = ()
+    ) -> None:
         self.effects = {effect.token: effect for effect in effects}
         self._binding = {token for token, effect in self.effects.items() if effect.binds}
+        self._left_out = self._binding.intersection(left_out)
         self._by_turn: dict[bytes, set[str]] = {}
         """By name, the turns that are still to come, each with its side effects."""
         for effect in self.effects.values():
@@ -115,6 +121,11 @@ class UndoneWork:
         """Whether a side effect is left that no turn may pass."""
         return bool(self._binding)
 
+    @property
+    def binds_left_out(self) -> bool:
+        """Whether one of them is from input that a restore has left out."""
+        return bool(self._left_out)
+
     def blocks_next_message(self, host: AgentHost) -> bool:
         """Whether the message at the head waits, and so do all others."""
         return self._is_blocked and host.turn is None and bool(host.mailbox)
@@ -127,6 +138,7 @@ class UndoneWork:
         if effect is None:
             return
         self._binding.discard(token)
+        self._left_out.discard(token)
         self._orphans.discard(token)
         self._overdue.discard(token)
         name = effect.turn_id[:NAME_BYTES]

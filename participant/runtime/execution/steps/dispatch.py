@@ -355,6 +355,8 @@ class Dispatcher:
             if entry is not None and entry.token == source:
                 self._check_key_reuse(state, entry)
         elif source is Source.TOKEN:
+            if _may_take_other_result(state):
+                self.undone.before_deviation(context)
             with self._gate.queueing(context):
                 state.token, facts.unclear = await self._places.token(host, context, call)
             if context.continuation is not None and await self._has_lost_entry(state):
@@ -987,6 +989,15 @@ def _is_first_execution(state: _CallState, do: Do) -> bool:
     if undone is None or undone.is_unclear(call.position_id):
         return False  # an operator is asked whether it is an undone step
     return not (state.run.records.was_started(call.position) or undone.was_given(do.token))
+
+
+def _may_take_other_result(state: _CallState) -> bool:
+    """Whether a step is a side effect that has no undone entry of its own, and so may be given another one."""
+    call = state.call
+    undone = state.host.undone_effects
+    if undone is None or not isinstance(call, StepCall) or not is_side_effect(call.traits):
+        return False
+    return not (state.run.records.was_started(call.position) or undone.has_entry_at(call.position_id, call.intent))
 
 
 def _is_own_outcome(entry: Entry, call: Call) -> bool:

@@ -156,16 +156,17 @@ class UndoneWatch:
         order = TurnOrder()
         for entry in entries:
             order.add(entry.order, with_own_turn=entry.token in effects)
-        work = undone.observer = UndoneWork(effects.values(), order, history.ancestry.last_restore)
+        is_left_out = left_out_by(history)
+        left_out = [entry.token for entry in entries if entry.token in effects and is_left_out(entry)]
+        work = undone.observer = UndoneWork(effects.values(), order, history.ancestry.last_restore, left_out)
         for turn_id in dict.fromkeys(effect.turn_id for effect in effects.values()):
             if undone.has_ended(turn_id):  # while the ledger was being read
                 work.turn_over(turn_id)
         now = self._ledger.now()
-        will_not_return = any(map(left_out_by(history), (entry for entry in entries if entry.token in effects)))
         return _Watched(
             work=work,
             undone=undone,
-            reported_from=now if will_not_return else now + WAIT_NS,
+            reported_from=now if left_out else now + WAIT_NS,
             alert_until=now + UNDONE_CALLS_ALERT_NS - min(ages.values(), default=0),
         )
 
@@ -209,11 +210,19 @@ class UndoneWatch:
         if work is not None and host.turn is not None and work.stops_new_effect(host.turn):
             raise SetAside(host.id)
 
-    def before_call(self, run: HandlerRun) -> None:
+    def before_deviation(self, context: Context) -> None:
+        """Like `before_new_effect`, before a step or call that this turn has not made, if input is left out."""
+        work = None if context.closed else self.work_of(context.host)
+        if work is not None and work.binds_left_out:
+            self.before_new_effect(context)
+
+    def before_call(self, run: HandlerRun, request_id: bytes) -> None:
         """Like `before_new_effect`, before a request is sent. A turn that repeats its calls gets a new page."""
         context = run.context
         if not run.history.requests:
             self.before_new_effect(context)
+        elif request_id not in run.history.requests:
+            self.before_deviation(context)
         work = None if context.closed else self.work_of(context.host)
         if work is not None and work.calls_again(context.turn_id):
             run.history.due = True
