@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from participant.agents.replay.history import ReplayHistory
 
 _POSITION: Final[Position] = (ACCEPTED, "", 0, b"")
+_USED: Final = b"cleancut accepted "
 
 
 def new_entry(turn_id: bytes, code_version: int, wall_ns: int) -> FinishedStep:
@@ -33,16 +34,17 @@ def is_accepted(journal: Mapping[Position, FinishedStep], code_version: int) -> 
     return _POSITION in journal and journal[_POSITION].intent == b"%d" % code_version
 
 
-def was_ever_accepted(journal: Mapping[Position, FinishedStep]) -> bool:
+def was_ever_accepted(journal: Mapping[Position, FinishedStep], history: ReplayHistory) -> bool:
     """Whether an operator has accepted any code for a turn. Its records may still describe the calls before that."""
-    return _POSITION in journal
+    # A rollback may take the entry, but not the script that the accepted code has written.
+    return _POSITION in journal or any(key.startswith(_USED) for key in history.reads)
 
 
 def use(journal: Mapping[Position, FinishedStep], code_version: int, history: ReplayHistory) -> bool:
     """Use up the decision. Return False if there is none for this code, or an earlier run has used it."""
     if not is_accepted(journal, code_version):
         return False
-    key = b"cleancut accepted %d" % journal[_POSITION].began
+    key = _USED + b"%d" % journal[_POSITION].began
     is_unused = key not in history.reads
     history.record_read(key, b"")
     return is_unused
