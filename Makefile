@@ -1,5 +1,5 @@
 # Development tasks. Targets that need .venv create it from a lock file first.
-# Requires make and Python 3.11 or later. To choose the interpreter: make PYTHON=/path/to/python ...
+# Requires make and Python 3.15 or later. To choose the interpreter: make PYTHON=/path/to/python ...
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -7,8 +7,8 @@ SHELL := /bin/bash
 .DELETE_ON_ERROR:
 
 # Use the first interpreter that is new enough. Running it rules out shims for versions that are not installed.
-PYTHON ?= $(shell for p in python3.11 python3 python3.12 python3.13 python3.14 python; do \
-  "$$p" -c 'import sys, venv; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && echo "$$p" && break; done)
+PYTHON ?= $(shell for p in python3.15 python3 python; do \
+  "$$p" -c 'import sys, venv; sys.exit(sys.version_info < (3, 15))' >/dev/null 2>&1 && echo "$$p" && break; done)
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.cleancut-installed
@@ -44,10 +44,10 @@ venv: $(STAMP) ## create or update .venv
 $(STAMP): requirements.lock
 $(QUICK_STAMP): requirements-quick.lock
 $(STAMP) $(QUICK_STAMP): pyproject.toml
-	@test -n "$(PYTHON)" || { echo "no Python 3.11 or later found; install it, or run make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@test -n "$(PYTHON)" || { echo "no Python 3.15 or later found; install it, or run make PYTHON=/path/to/python3.15" >&2; exit 1; }
 	@# Reuse an existing .venv if its pip works and its scripts point to this folder. Otherwise recreate it.
 	@if ! { [ "$$(dirname "$$(head -n 1 $(VENV)/bin/pip | cut -c 3-)")" -ef $(VENV)/bin ] && $(PY) -m pip --version && \
-	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 11))'; } >/dev/null 2>&1; then \
+	  $(PY) -c 'import sys; sys.exit(sys.version_info < (3, 15))'; } >/dev/null 2>&1; then \
 	  echo "building $(VENV) with $(PYTHON)"; $(PYTHON) -m venv --clear $(VENV); fi
 	@echo "installing $(filter %.lock,$^) into $(VENV)"
 	@# setuptools comes first, because it builds the packages that have no wheel.
@@ -256,7 +256,7 @@ bench-full: $(STAMP) ## run full-size benchmarks (1 GB of state; several minutes
 	@$(VENV)/bin/cleancut bench --full $(BENCH_ARGS)
 
 # One version of each package for all Pythons and systems (fewest forks): what is tested is what is installed.
-COMPILE = $(PY) -m uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest --generate-hashes --no-annotate \
+COMPILE = $(PY) -m uv pip compile --quiet --universal --python-version 3.15 --fork-strategy fewest --generate-hashes --no-annotate \
   --no-emit-index-url --no-emit-find-links --custom-compile-command 'make lock' pyproject.toml
 .PHONY: lock
 lock: $(STAMP) ## resolve pyproject.toml again into the lock files (LOCK_ARGS=--upgrade for newer versions)

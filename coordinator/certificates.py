@@ -86,7 +86,7 @@ def renew_certificates(folder: Path) -> list[Path]:
             try:
                 old = x509.load_pem_x509_certificate(read_small(path))
                 old.verify_directly_issued_by(authority)
-            except (ValueError, TypeError, InvalidSignature):
+            except ValueError, TypeError, InvalidSignature:
                 raise ConfigError("keys", f"{path} is not a certificate that ca.pem has issued; move it away") from None
             builder = _builder(old.subject, old.issuer, old, now)
             for extension in old.extensions:
@@ -105,7 +105,7 @@ def generation_in(folder: Path, name: str) -> int:
     try:
         subject = x509.load_pem_x509_certificate(read_small(folder / f"{name}.pem")).subject
         return int(subject.get_attributes_for_oid(x509.NameOID.GENERATION_QUALIFIER)[0].value)
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 
@@ -166,7 +166,7 @@ def _authority(folder: Path, cluster: str, now: datetime.datetime) -> tuple[x509
         try:
             certificate = x509.load_pem_x509_certificate(read_small(folder / "ca.pem"))
             key = serialization.load_pem_private_key(read_small(folder / "ca.key"), password=None)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise ConfigError(
                 "keys", f"ca.pem or ca.key in {folder} is damaged or was not created by Cleancut"
             ) from None

@@ -3,8 +3,7 @@
 cleancut demo --dir ./demo
 python examples/check_cut.py ./demo/store/demo ./demo/cluster.secret
 
-It follows docs/design/objects.md, for unencrypted stores of format 2. It needs blake3, cryptography and msgspec, and
-before Python 3.14 also backports.zstd.
+It follows docs/design/objects.md, for unencrypted stores of format 2. It needs blake3, cryptography and msgspec.
 """
 
 import base64
@@ -13,6 +12,7 @@ import struct
 import sys
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
@@ -21,11 +21,6 @@ from blake3 import blake3
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.msgpack import decode
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 START_CENTS = 100_000
 SOURCE, TARGET, TYPE, BODY = 1, 2, 3, 5  # items of a message

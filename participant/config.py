@@ -44,7 +44,7 @@ def check_interpreter(*, assertions: bool = __debug__) -> None:
         raise ConfigError("python -O", "assertions are part of a participant's safety; start it without -O")
 
 
-def _setting(reader: read.Reader, *, default: _T, secret: bool = False) -> _T:
+def _setting[T](reader: read.Reader, *, default: _T, secret: bool = False) -> _T:
     """Declare a setting. A `secret` one may contain a password, and stays out of ``repr``."""
     return field(default=default, repr=not secret, metadata={"reader": reader})
 

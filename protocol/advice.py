@@ -61,7 +61,7 @@ def shell_words(words: Sequence[str]) -> str:
         name = min((name for name, value in os.environ.items() if value == word and name.isidentifier()), default="")
         return f'"${name}"' if name else shlex.quote(without_secrets(bare))
 
-    return " ".join(map(quoted, ("", *words), words))
+    return " ".join(map(quoted, ("", *words), words, strict=False))
 
 
 def with_location(text: str, options: Sequence[str]) -> str:

@@ -54,7 +54,7 @@ def describe(error: BaseException) -> str:
     return shown if len(shown) <= 500 else shown[:497] + "..."
 
 
-def misuse(error: _E) -> _E:
+def misuse[E: BaseException](error: _E) -> _E:
     """Mark an error as a wrong use of the API, which only other code can fix. It keeps its class for ``except``."""
     vars(error)[_MISUSE] = True
     return error

@@ -13,12 +13,11 @@ from __future__ import annotations
 import errno
 from gzip import BadGzipFile
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Sequence
 
-T = TypeVar("T")
 
 _ABOUT_THE_RECORD: Final = (ValueError, BadGzipFile, FileNotFoundError, IsADirectoryError, NotADirectoryError)
 """Errors that say "this is malformed" or "there is no such thing", even if they are an `OSError`."""
@@ -50,7 +49,7 @@ def is_outage(error: BaseException) -> bool:
     return False
 
 
-class OutageJudge(Generic[T]):
+class OutageJudge[T]:
     """Applies `is_outage` to the errors of one source or sink, and limits the wait for a bare one to `attempts`."""
 
     def __init__(self, attempts: int) -> None:
@@ -105,7 +104,7 @@ class OutageJudge(Generic[T]):
                 del table[next(iter(table))]
 
 
-def _meets_outage(function: Callable[[T], object], record: T) -> bool:
+def _meets_outage[T](function: Callable[[T], object], record: T) -> bool:
     try:
         function(record)
     except Exception as error:  # noqa: BLE001 - the user's function may raise anything

@@ -98,7 +98,9 @@ def distant(store: ObjectStore) -> RemoteAccess | None:
     return getattr(store, "distant", None)
 
 
-def map_parallel(store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+def map_parallel[Item, Result](
+    store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]
+) -> list[_Result]:
     """Map `work`, which reads this store, over the items: in parallel if the store is remote."""
     remote = distant(store)
     return list(map(work, items)) if remote is None else remote.map_parallel(work, items)

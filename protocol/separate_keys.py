@@ -173,7 +173,7 @@ def keys_in(content: bytes) -> SeparateKeys:
     """
     try:
         file = msgspec.json.decode(decode_text("secret_file", content), type=_SecretFile | _KeyFile)
-    except (msgspec.MsgspecError, ConfigError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, ConfigError, UnicodeError, RecursionError:
         file = None
     keys: SeparateKeys
     if isinstance(file, _SecretFile):

@@ -117,7 +117,7 @@ def decode_grant(text: str) -> Grant | None:
     """Decode a token's middle part without verifying it. Returns None if it is malformed."""
     try:
         return msgspec.json.decode(_data(text), type=Grant)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
+    except msgspec.MsgspecError, ValueError, RecursionError:
         return None
 
 

@@ -29,23 +29,19 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make check
       - run: make site
 
   quick:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
-      # With each Python's own pip, as after a fresh clone.
+          python-version-file: .python-version
+      # With Python's own pip, as after a fresh clone.
       - run: env -u CI make WITH_UV= test
 
   integration:
@@ -55,7 +51,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/integration/in_process tests/documentation tests/property tests/simulation/unit tests/simulation/short_programs tests/simulation/test_sim_mutants.py"
       - run: make source-seeds
 
@@ -66,7 +62,7 @@ jobs:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: env -u CI make venv test PYTEST_ARGS="--no-thorough tests/frameworks/adapters tests/frameworks/graphs tests/frameworks/tools"
 
   nightly:
@@ -75,7 +71,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The Makefile installs Debian's servers. Some tests mount file systems and create network namespaces.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --privileged --init --shm-size 2g
     timeout-minutes: 240
     strategy:

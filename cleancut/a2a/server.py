@@ -278,7 +278,7 @@ class _Job:
                 try:
                     word = value.strip().lower()
                     await self.client.answer(question, _WORDS[word] if word in _WORDS else json.loads(value))
-                except (Unsavable, AttributeError, ValueError, RecursionError):
+                except Unsavable, AttributeError, ValueError, RecursionError:
                     raise errors.InvalidParamsError(f"this does not answer the question: {error}") from None
         await self.read()
 
@@ -320,12 +320,10 @@ class _Job:
                         questions = asked
                         await self.read()
                         await changes.put(await self.show())
-            except (Refused, Overloaded, CallTimeout):
+            except Refused, Overloaded, CallTimeout:
                 await asyncio.sleep(_RETRY_SECONDS)  # the agents are unavailable, and the stream keeps waiting
 
-    async def follow(
-        self, task: types.Task, *, inner: bool, past_questions: bool = False
-    ) -> AsyncGenerator[Event, None]:
+    async def follow(self, task: types.Task, *, inner: bool, past_questions: bool = False) -> AsyncGenerator[Event]:
         """Yield the streamed text and the state changes that follow `task`."""
         ids: dict[str, Any] = {"task_id": task.id, "context_id": task.context_id}
         changes: asyncio.Queue[str | types.Task] = asyncio.Queue(1)
@@ -447,7 +445,7 @@ class _Handler(RequestHandler):
     @validate_request_params
     async def on_message_send_stream(
         self, params: types.SendMessageRequest, context: ServerCallContext
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         with _as_protocol_errors():
             job = await self._take(params, context)
             yield apply_history_length(task := await job.show(), params.configuration)
@@ -458,7 +456,7 @@ class _Handler(RequestHandler):
     @validate_request_params
     async def on_subscribe_to_task(
         self, params: types.SubscribeToTaskRequest, context: ServerCallContext
-    ) -> AsyncGenerator[Event, None]:
+    ) -> AsyncGenerator[Event]:
         with _as_protocol_errors():
             job = await self._job(params.id, context)
             if job.record.state not in OPEN:

@@ -172,7 +172,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
             ):
                 try:
                     yield exchange.transcript
-                except (Parking, FencedError, NoHost, StrictError):
+                except Parking, FencedError, NoHost, StrictError:
                     raise  # the turn can take no further step
                 except Exception:
                     await record_marks()
@@ -184,7 +184,7 @@ class Conversation(Agent, sleeps_while_waiting=True):
             if ctx.cancelled:
                 await exchange.stop()
             raise
-        except (Parking, FencedError, NoHost):
+        except Parking, FencedError, NoHost:
             raise
         except Exception as error:
             await exchange.fail(error)

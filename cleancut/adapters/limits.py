@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -13,8 +13,6 @@ from participant.agents.steps.demand import Limited
 from participant.agents.steps.limit import Limit, limited_by
 from participant.state.fields import TURN_CONTEXT
 from protocol import checks
-
-A = TypeVar("A", bound=Agent)
 
 MODEL: Final = "model"
 _CHARS_PER_TOKEN: Final = 4
@@ -26,7 +24,7 @@ _TEXT_FIELDS: Final = (
 """Where model APIs and frameworks keep a prompt's text. Images and files are elsewhere: their size says little."""
 
 
-def with_limits(cls: type[A], limits: Mapping[str, Limit | Sequence[Limit]] | None) -> type[A]:
+def with_limits[A: Agent](cls: type[A], limits: Mapping[str, Limit | Sequence[Limit]] | None) -> type[A]:
     """Validate a kind's ``limits=``, and keep them on its class."""
     if limits is None:
         return cls

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -27,8 +27,6 @@ from participant.agents.steps.rules import INNER
 from participant.state.fields import TURN_CONTEXT
 from protocol.errors import SnapshotError
 from protocol.limits import EFFECT_SHOWN_CHARS_MAX
-
-T = TypeVar("T")
 
 RETRY: Final = Retry(attempts=4, backoff=Backoff(first=0.25, jitter=DEFAULT_JITTER))
 """Retries within the turn. A longer outage is left to the agent's failure policy."""
@@ -171,7 +169,7 @@ def _about(ctx: Context, about: object) -> object:
     return about.argument if isinstance(about, Identified) else about
 
 
-async def model_step(
+async def model_step[T](
     request: Callable[[], Awaitable[T]],
     *,
     about: object = None,
@@ -210,7 +208,7 @@ async def model_step(
         return cast("T", await awaited(ctx.step, work.awaiting, _about(ctx, about), **work.settings))
 
 
-def model_step_blocking(
+def model_step_blocking[T](
     request: Callable[[], T],
     *,
     about: object = None,

@@ -42,7 +42,7 @@ def result_of(value: object) -> ToolResult:
         return ToolResult(str(value))
     try:
         return ToolResult(msgspec.json.encode(value, enc_hook=_dumped).decode(), is_json=True)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return ToolResult(str(value))
 
 

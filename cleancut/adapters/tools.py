@@ -18,7 +18,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from importlib import import_module
-from typing import Any, Final, Literal, TypeAlias, TypeVar, cast, get_args
+from typing import Any, Final, Literal, TypeAlias, cast, get_args
 
 import msgspec
 
@@ -47,7 +47,6 @@ from protocol.limits import QUESTION_BYTES_MAX
 
 log = logging.getLogger("cleancut.adapters")
 
-T = TypeVar("T")
 
 CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 """What happens to an interrupted tool call. ``doubt``: the turn waits until an operator settles the step. ``tell``: the
@@ -269,7 +268,7 @@ class _Call(Work):
         except Parking as parking:
             # The turn parks in any case. A framework would pass an ordinary error to its handlers or to the model.
             raise asyncio.CancelledError from parking
-        except (NotDone, Rejected, FencedError, StoreError):
+        except NotDone, Rejected, FencedError, StoreError:
             raise
         except Exception as error:
             if self._cut_off == "doubt" and RESUMES not in vars(error):
@@ -304,7 +303,7 @@ def is_plain(function: object) -> bool:
     return callable(function) and not is_async(function)
 
 
-async def tool_step(
+async def tool_step[T](
     name: str,
     call_id: str,
     arguments: object,
@@ -343,7 +342,7 @@ async def tool_step(
         return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
 
 
-def tool_step_blocking(
+def tool_step_blocking[T](
     name: str,
     call_id: str,
     arguments: object,

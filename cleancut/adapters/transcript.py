@@ -586,7 +586,7 @@ def showing(speaker: str) -> Iterator[Shown]:
     _recent_streams().append(shown)
     try:
         yield shown
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         if not ctx.cancelled:
             shown.take_back()
         raise

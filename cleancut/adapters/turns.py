@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from cleancut.adapters.identity.scope import CONTEXT_AT_START, watches_of_call
 from cleancut.adapters.identity.watches import hiding_changes
@@ -17,8 +17,6 @@ from participant.agents.steps.identity import Identity
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
 from participant.state.strict import StrictError
-
-T = TypeVar("T")
 
 
 def in_turn() -> Context | None:
@@ -58,7 +56,7 @@ async def awaited(method: Callable[..., Any], /, *arguments: Any, **settings: An
 
 
 @contextmanager
-def setting(variable: ContextVar[T], to: T) -> Iterator[None]:
+def setting[T](variable: ContextVar[T], to: T) -> Iterator[None]:
     """Give a context variable this value in the block."""
     before = variable.set(to)
     try:

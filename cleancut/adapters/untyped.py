@@ -37,7 +37,7 @@ def encode(value: object) -> bytes | None:
         data = PREFIX + msgspec.msgpack.encode(_to_node(value))
         check_size(data, len(data), "a tool", "value")
         decode(data)  # An unreadable value would fail every later message of its conversation.
-    except (Unsavable, TypeError, ValueError, AttributeError, RecursionError):
+    except Unsavable, TypeError, ValueError, AttributeError, RecursionError:
         return None
     return data
 

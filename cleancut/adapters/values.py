@@ -180,7 +180,7 @@ class Changes:
         """Only warn, since such a change may be a client that is made on first use."""
         for key, objects in self._unsavable_parts(now).items():
             before = self._unsavable_before.get(key, [])
-            if len(before) == len(objects) and all(map(is_, before, objects)):
+            if len(before) == len(objects) and all(map(is_, before, objects, strict=False)):
                 continue
             report(
                 checks.UNSAVABLE_VALUE,

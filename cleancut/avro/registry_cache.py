@@ -10,9 +10,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import CellType, FunctionType
-from typing import Any, Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _ENTRIES_MAX: Final = 256
 _DEPTH_MAX: Final = 3
@@ -56,7 +54,7 @@ def _content_of(cell: CellType) -> object:
         return None
 
 
-class RegistryCache(Generic[T]):
+class RegistryCache[T]:
     """`fetch` gets a registry's function and an id, and is called once for each."""
 
     def __init__(self, fetch: Callable[[Any, int], T]) -> None:

@@ -184,7 +184,7 @@ class Endpoint:
                     data += piece
                     if len(data) > limit:
                         raise too_large
-        except (TimeoutError, ClientDisconnect):
+        except TimeoutError, ClientDisconnect:
             raise RequestError(408, "The request's body did not arrive in time.") from None
         return bytes(data)
 
@@ -300,7 +300,7 @@ class Endpoint:
         if file.url.startswith("data:"):
             try:
                 data = base64.b64decode(file.url.split(";base64,", 1)[1], validate=True)
-            except (IndexError, ValueError):
+            except IndexError, ValueError:
                 raise RequestError(400, "A file's data is not valid base64.") from None
             return Attachment.of(data, file.media_type, file.name)
         # Some frameworks download a URL themselves, from inside the application's network.

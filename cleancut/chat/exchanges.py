@@ -95,14 +95,14 @@ class Exchange:
 
 def grows(shown: list[Part], wanted: list[Part]) -> bool:
     """Whether a page can get from `shown` to `wanted` by appending."""
-    return len(shown) <= len(wanted) and all(map(Part.grows_into, shown, wanted))
+    return len(shown) <= len(wanted) and all(map(Part.grows_into, shown, wanted, strict=False))
 
 
 def parsed(text: str) -> Any:  # noqa: ANN401 - any JSON
     """Parse a call's arguments. A model may have written invalid JSON, which stays a string."""
     try:
         return json.loads(text or "{}", parse_constant=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

@@ -376,7 +376,7 @@ class Session:
         if self.is_plain and self._history_agent:
             await self._client.call(self._history_agent, DeleteChat())
 
-    async def watch(self, token: str) -> AsyncGenerator[Exchange, None]:
+    async def watch(self, token: str) -> AsyncGenerator[Exchange]:
         """Yield an exchange at each change, and now and then without one, until it ends or needs an answer."""
         updates = self._client.follow(self._agent, after=self._position, details=True, timeout=None)
 

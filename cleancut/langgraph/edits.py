@@ -188,7 +188,7 @@ def _list_edits(path: Path, before: list[Any], now: list[Any]) -> Iterator[Edit]
 
 
 def _common_length(one: list[Any], other: list[Any]) -> int:
-    return [*map(is_, one, other), False].index(False)
+    return [*map(is_, one, other, strict=False), False].index(False)
 
 
 def apply(edits: Iterable[Edit], values: dict[str, Any]) -> None:

@@ -189,7 +189,7 @@ class Recent:
         for number, block in enumerate(self._blocks):
             start = number * _BLOCK
             part = messages[start : start + len(block.messages)]
-            if len(part) < len(block.messages) or not all(map(is_, part, block.messages)):
+            if len(part) < len(block.messages) or not all(map(is_, part, block.messages, strict=False)):
                 return
             if block.is_unchanged():
                 yield start, block
@@ -204,7 +204,12 @@ class Recent:
             return
         messages = channel.get()
         indexed = self.ref and self._index and self._index.snapshot
-        if indexed and type(messages) is list and len(messages) == len(indexed) and all(map(is_, messages, indexed)):
+        if (
+            indexed
+            and type(messages) is list
+            and len(messages) == len(indexed)
+            and all(map(is_, messages, indexed, strict=False))
+        ):
             pinned.set_message_index(channel, self._index)
         self._index = pinned.message_index(channel)
 

@@ -13,7 +13,7 @@ import functools
 import inspect
 from collections import ChainMap
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, Self, cast
 from urllib.parse import quote
 
 from langchain_core.runnables import RunnableConfig
@@ -38,13 +38,12 @@ from cleancut.langgraph.values import Values, reach, ref_of
 from participant import BlockingClient, Client, Participant
 from protocol import LocalProtocolError
 
-T = TypeVar("T")
 _ANSWERS: Final[dict[object, object]] = {Rows: bool, Find: Rows, Fetch: Rows, Which: list[str]}
 _PAGE: Final = 64
 _THREADS_CACHED: Final = 128
 
 
-def run_without_loop(work: Awaitable[T]) -> T:
+def run_without_loop[T](work: Awaitable[T]) -> T:
     """Run a coroutine that never suspends. This lets one implementation serve both async and blocking callers."""
     try:
         work.__await__().send(None)

@@ -35,7 +35,11 @@ class Memory:
         """
         same = len(self.messages)
         known = {}
-        if len(messages) < same or not all(map(is_, messages, self.messages)) or self._containers != self._snapshots:
+        if (
+            len(messages) < same
+            or not all(map(is_, messages, self.messages, strict=False))
+            or self._containers != self._snapshots
+        ):
             same = 0
             known = {id(row[1]): row for row in zip(*self.columns, strict=True) if row[2] == row[3]}
         texts = [

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Coroutine
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from cleancut.streams.readers import WHOLE_SOURCE
 from participant import Agent
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.streams")
 
-S = TypeVar("S", bound="LogSource | QueueSource")
 
 RETRY_SECONDS: Final = 1.0
 """Short enough that nobody waits for a broker that is back, and no load for one that is down."""
@@ -58,7 +57,7 @@ async def wait_for(host: SourceHost, event: asyncio.Event, seconds: float | None
     event.clear()
 
 
-class Driver(ABC, Generic[S]):
+class Driver[S: LogSource | QueueSource](ABC):
     """Implements `participant.sources.SourceDriver`."""
 
     def __init__(self, source: S) -> None:

@@ -170,7 +170,7 @@ class KafkaSink:
         check_fence(writer, incarnation=self._fence, session=0, where=f"sink {self.name}")
         try:
             return await self._thread.run(lambda: work(self._connection_for(writer.cluster)))
-        except (FencedError, SinkError):
+        except FencedError, SinkError:
             raise
         except Exception as error:  # noqa: BLE001 - every failure is retried, and none may show a password
             reason = Redactor(self._settings.secrets).describe(error)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from protocol.limits import MIB
-
-T = TypeVar("T")
 
 READ_BYTES_MAX: Final = 1 * MIB
 """A read ends with the record that reaches this size, so that large records take no more memory than small ones."""
@@ -36,7 +34,7 @@ Route: TypeAlias = Callable[[Record], tuple[str, object] | None]
 
 
 @dataclass
-class Batch(Generic[T]):
+class Batch[T]:
     """With ``batch=True``: an agent's messages of one read, in order. Annotate its handler with ``Batch[Deposit]``."""
 
     # `Batch[Deposit](...)` sets `__orig_class__`. In a `__dict__`, that would put each batch on the slow encoding path.

@@ -205,7 +205,7 @@ class Router:
                 continue
             try:
                 self._send(delivery, token)
-            except (LimitExceeded, NoHost):
+            except LimitExceeded, NoHost:
                 for record in records:
                     self.send_or_set_aside(record, f"{prefix}{record.position}")
 

@@ -61,7 +61,7 @@ class Cluster:
         for name, child in children.items():
             self._wait_line(name, child, "member")
 
-    def _spawn(self, name: str, command: list[str]) -> "subprocess.Popen[str]":
+    def _spawn(self, name: str, command: list[str]) -> subprocess.Popen[str]:
         logs = self.folder.parent / "logs"
         logs.mkdir(exist_ok=True)
         with (logs / f"{name}.log").open("a") as log:
@@ -76,7 +76,7 @@ class Cluster:
         self.running[name] = child
         return child
 
-    def _wait_line(self, name: str, child: "subprocess.Popen[str]", word: str) -> None:
+    def _wait_line(self, name: str, child: subprocess.Popen[str], word: str) -> None:
         watchdog = threading.Timer(self.start_timeout, child.kill)
         watchdog.start()
         assert child.stdout is not None

@@ -47,7 +47,7 @@ def extract_archive(path: Path, target: Path) -> bool:
             if ATTRIBUTE in member.pax_headers:
                 try:
                     os.setxattr(target / member.name, "user.cleancut", bytes.fromhex(member.pax_headers[ATTRIBUTE]))
-                except (AttributeError, OSError):
+                except AttributeError, OSError:
                     has_attributes = False
     # An unpacked folder would be refused as a copy. It stands for the original, which is upgraded in place.
     for mark in target.glob("**/local/*/original"):

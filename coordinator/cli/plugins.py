@@ -40,7 +40,7 @@ def plugin_commands(path: list[str] | None = None) -> dict[str, str]:
             try:
                 with open(f"{folder}/{distribution}/entry_points.txt", "rb", buffering=0) as file:
                     text = file.read().decode()
-            except (OSError, UnicodeDecodeError):
+            except OSError, UnicodeDecodeError:
                 continue  # most have no entry points, and a damaged one must not break the whole command
             for name, target in _parsed(text):
                 found.setdefault(name, target)

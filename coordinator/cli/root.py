@@ -236,7 +236,7 @@ def run(arguments: list[str]) -> int:
         return _report_usage_error(error, as_json=as_json)
     except click.ClickException as error:
         return _report_failure(Failure(Exit.FAILED, error.format_message()), as_json=as_json)
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         click.echo("cleancut: interrupted", err=True)
         return INTERRUPTED
     except BrokenPipeError:

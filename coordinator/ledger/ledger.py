@@ -601,7 +601,7 @@ def _unsupported(kind: str, version: int) -> Result:
 def _refusal(text: str, error: Exception) -> Result:
     try:
         head = _heads.decode(text)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError, ValueError:
         return no("malformed", f"not a command: {error}")
     if head.v != VERSIONS.get(head.kind, COMMAND_VERSION):
         return _unsupported(head.kind, head.v)

@@ -265,7 +265,7 @@ def _await_logs(state: LedgerState, seen: Numbers, at: int) -> None:
 
 def _advance_counters(state: LedgerState, seen: Numbers, at: int) -> int:
     """Advance all counters except the incarnation, whose new value is returned instead."""
-    known = Numbers(*map(max, numbers_of(state), seen))
+    known = Numbers(*map(max, numbers_of(state), seen, strict=False))
     incarnation, state.session, state.epoch, state.term = (_leap(number, at) for number in known)
     state.skipped = (*state.skipped, (known.epoch + 1, state.epoch))
     state.topology.version = _leap(state.topology.version, at)

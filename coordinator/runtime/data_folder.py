@@ -74,7 +74,7 @@ class DataDir:
             return
         except OSError as error:
             raise _unusable(self.path, error) from None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ConfigError("data_dir", f"{file} is damaged; was this folder made by a coordinator?") from None
         if isinstance(stored, dict) and isinstance(stored.get("format"), int):
             self._format = stored.pop("format")

@@ -109,7 +109,7 @@ class LedgerEvents:
         """
         try:
             command = _commands.decode(command_json)
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             log.warning("an entry of the log is not a command of this build: %a", command_json[:120])
             return None
         if command.id in self._seen:

@@ -81,5 +81,5 @@ class SecretComparison:
                     return None
                 # 503: the peer accepted the token, but has not caught up yet.
                 return {200: True, 503: True, 401: False}.get(answer.status)
-        except (TimeoutError, aiohttp.ClientError, OSError):
+        except TimeoutError, aiohttp.ClientError, OSError:
             return None

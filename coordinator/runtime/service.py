@@ -371,7 +371,7 @@ class Service:
             except ConfigError as error:
                 self.crashed(error)
                 return
-            except (Refused, Unreachable):
+            except Refused, Unreachable:
                 await asyncio.sleep(LEADER_WATCH_SECONDS)
         state = self.ledger.state
         log.info(

@@ -72,5 +72,5 @@ async def _ask_leader(service: RunningCoordinator, tls: ssl.SSLContext | None) -
             ) as answer,
         ):
             return list((await answer.json()).get("ending") or ())
-    except (TimeoutError, aiohttp.ClientError, OSError, ValueError):
+    except TimeoutError, aiohttp.ClientError, OSError, ValueError:
         return []

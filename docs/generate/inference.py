@@ -49,7 +49,7 @@ def evaluated(annotation: object, module: str) -> Any:  # noqa: ANN401 - a type
     text = getattr(annotation, "__forward_arg__", annotation)
     try:
         return (eval(text, names_of(module)) if isinstance(text, str) else text) or NoneType  # noqa: S307 - our own
-    except (NameError, TypeError, AttributeError):
+    except NameError, TypeError, AttributeError:
         return Any
 
 

@@ -34,6 +34,7 @@ import sys
 import types
 import typing
 import warnings
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Mapping
 from functools import lru_cache, wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar, get_args, get_origin, overload
@@ -79,10 +80,12 @@ RESERVED_ATTRIBUTES: Final = frozenset({"kind", "state_version", "serializer", "
 
 
 @overload
-def handler(function: F, *, blocking: bool = False, read_only: bool = False) -> F: ...
+def handler[F: Callable[..., Any]](function: F, *, blocking: bool = False, read_only: bool = False) -> F: ...
 @overload
 def handler(*, blocking: bool = False, read_only: bool = False) -> Callable[[F], F]: ...
-def handler(function: F | None = None, *, blocking: bool = False, read_only: bool = False) -> F | Callable[[F], F]:
+def handler[F: Callable[..., Any]](
+    function: F | None = None, *, blocking: bool = False, read_only: bool = False
+) -> F | Callable[[F], F]:
     """Mark a method ``(self, ctx, message: Type)`` as the handler of a message type, or of a union of types.
 
     Args:
@@ -540,9 +543,5 @@ _NOTHING: Final = object()
 
 
 def _annotations(cls: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        # Annotations are evaluated lazily, and may use names that are imported only for type checkers.
-        from annotationlib import Format, get_annotations
-
-        return get_annotations(cls, format=Format.STRING)
+    return get_annotations(cls, format=Format.STRING)
     return inspect.get_annotations(cls)

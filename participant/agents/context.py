@@ -133,11 +133,11 @@ class SinkName(Protocol):
 class _NoWait:
     """Lets a call be written with ``await``, as in a workflow, or without, as in a plain handler."""
 
-    def __await__(self) -> Generator[None, None, None]:
+    def __await__(self) -> Generator[None]:
         yield from ()
 
 
-def _from_anywhere(method: F) -> F:
+def _from_anywhere[F: Callable[..., Awaitable[Any]]](method: F) -> F:
     """Make a method callable from any thread, and inside a step that contains nested steps."""
 
     @wraps(method)

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, Final, Generic, Self, Unpack, overload
+from typing import Any, ClassVar, Final, Self, Unpack, overload
 
 from participant.agents.agent import Agent
 from participant.agents.hosting.cancelling import WhenBusy
@@ -26,7 +26,7 @@ from participant.clients.client import Client
 from participant.clients.found_agents import BlockingFoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
 from participant.rules.quantity import Quantity, Total
-from participant.runtime.api.calling.stream import Reply_co, Stream
+from participant.runtime.api.calling.stream import Stream
 from participant.runtime.api.calling.task_handle import TaskHandle
 from participant.runtime.api.ingress.input_log import Taken
 from participant.runtime.execution.steps.settlement import AnswerResult, Question
@@ -114,10 +114,10 @@ class _LoopThread:
         self._join(_JOIN_SECONDS)
 
 
-class BlockingStream(Generic[Reply_co]):
+class BlockingStream[Reply = Any]:
     """What `BlockingClient.stream` returns: a `Stream` that is read with ``for``."""
 
-    def __init__(self, stream: Stream[Reply_co], thread: Callable[[], Any]) -> None:
+    def __init__(self, stream: Stream[Reply], thread: Callable[[], Any]) -> None:
         self._stream = stream
         self._thread = thread
         self._last_id = stream.last_id
@@ -128,11 +128,11 @@ class BlockingStream(Generic[Reply_co]):
         return self._last_id
 
     @property
-    def reply(self) -> Reply_co:
+    def reply(self) -> Reply:
         """See `Stream.reply`."""
         return self._stream.reply
 
-    def __iter__(self) -> Generator[Any, None, None]:
+    def __iter__(self) -> Generator[Any]:
         thread = self._thread()
         stream = self._stream
         items = self._stream.__aiter__()
@@ -196,7 +196,7 @@ class BlockingTaskHandle(JsonHandle):
         return self._thread().run(self._handle.retry_failed(confirm=confirm, timeout=timeout))
 
 
-class BlockingWorkflowHandle(BlockingTaskHandle, Generic[T]):
+class BlockingWorkflowHandle[T](BlockingTaskHandle):
     """What `BlockingClient.start` returns: a `WorkflowHandle` without ``await``."""
 
     _json_attributes: ClassVar[tuple[str, ...]] = ("id", "name", "token")
@@ -396,7 +396,7 @@ class BlockingClient:
 
     def follow(
         self, agent: str, *, after: str = "", inner: bool = False, details: bool = False, timeout: float | None = 30
-    ) -> Generator[TranscriptUpdate, None, None]:
+    ) -> Generator[TranscriptUpdate]:
         """See `Client.follow`."""
         thread = self._thread()
         updates = self._client.follow(agent, after=after, inner=inner, details=details, timeout=timeout)

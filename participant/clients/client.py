@@ -285,7 +285,7 @@ class Client(UndoMethods):
 
     def follow(
         self, agent: str, *, after: str = "", inner: bool = False, details: bool = False, timeout: float | None = 30
-    ) -> AsyncGenerator[TranscriptUpdate, None]:
+    ) -> AsyncGenerator[TranscriptUpdate]:
         """Yield an agent's transcript and then each change to it, without sending a message. It never ends by itself.
 
         Args:

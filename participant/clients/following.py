@@ -27,7 +27,7 @@ async def updates(
     *,
     inner: bool,
     details: bool = False,
-) -> AsyncGenerator[TranscriptUpdate, None]:
+) -> AsyncGenerator[TranscriptUpdate]:
     """Yield the first update within `seconds`, and then each change, through any outage."""
     check_position(position)
     started = False

@@ -162,7 +162,7 @@ class _KindRoutes:
         """Define a handler's reply, and return its alternatives. Generators need the union of a kind's to be flat."""
         try:
             info = described(accepted.reply)
-        except (TypeError, NameError):
+        except TypeError, NameError:
             info = described(Any)  # such a reply is encoded by the type of its value
         reply = self._outputs.of(info)
         self._define(f"Reply.{kind}.{accepted.message.name}", reply)

@@ -29,7 +29,7 @@ def where_as_json(where: object, kind: str, fields: Mapping[str, FieldType] | No
     for path, wanted in where.items():
         try:
             converted[path] = _condition(wanted, _type_at(path, kind, fields))
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             remedy = 'give a value, a list of values, or a comparison such as {">": 0}'
             others = "For other conditions, use `cleancut epoch export` and SQL"
             raise ConfigError("where", f"{path} cannot be compared with {wanted!r:.80}: {remedy}. {others}") from None

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, ClassVar, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 else:
     Client = object  # it imports this module, but `typing.get_type_hints` must work on the handle
 
-R = TypeVar("R")
 
 _LOOKUP_SECONDS: Final = 2.0
 """A task can be paused or cancelled while the workflow's host is down, so a handle asks that host only briefly."""
@@ -49,7 +48,7 @@ def _as_ended(status: TaskStatus, outcome: Outcome) -> TaskStatus:
     return status
 
 
-class WorkflowHandle(TaskHandle, Generic[R]):
+class WorkflowHandle[R](TaskHandle):
     """A workflow and its task. Get one from `Client.start`, `Client.workflow` or `Client.workflows`."""
 
     _json_attributes: ClassVar[tuple[str, ...]] = ("id", "name", "token")
@@ -102,7 +101,7 @@ class WorkflowHandle(TaskHandle, Generic[R]):
         """A start that is cancelled before it runs leaves no outcome, so only its task can tell."""
         try:
             return (await self._client.task(self.token).status(timeout=seconds)).state == "cancelled"
-        except (Refused, TimeoutError):
+        except Refused, TimeoutError:
             return False
 
     async def late_messages(self, *, timeout: float | None = 60) -> list[LateMessage]:

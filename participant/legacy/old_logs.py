@@ -131,7 +131,7 @@ def _copy(folder: LocalFolder, identity: LogIdentity, input_bytes_max: int, turn
                 _link(path, draft / path.name)
         FolderFiles(draft).create(COPIED_NAME, b"")
         os.rename(draft, folder.path / LOG_NAME)
-    except (OSError, StoreError):
+    except OSError, StoreError:
         shutil.rmtree(draft, ignore_errors=True)  # on a full disk, others need the room
         raise
 

@@ -8,16 +8,11 @@ Compressed data is the byte ``0xC1``, which starts no msgpack value, followed by
 
 from __future__ import annotations
 
-import sys
+from compression import zstd
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.parts import PartName
 from protocol.limits import KIB, LOG_BATCH_BYTES_MAX
-
-if sys.version_info < (3, 14):
-    from backports import zstd
-else:
-    from compression import zstd
 
 if TYPE_CHECKING:
     from participant.logs.parts import RecordRun

@@ -43,6 +43,6 @@ def decode_summary(data: bytes | None, log: Extent) -> Summary | None:
         return None
     try:
         summary = msgspec.msgpack.decode(data[32:], type=Summary)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None  # another version wrote it
     return summary if log.first <= summary.through + 1 <= log.next else None

@@ -175,7 +175,7 @@ def contents_of(data: bytes, segment: Segment, size: int | None, following: Segm
     for batch in batches:
         try:
             items = _decode(batch.body)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             raise CorruptLog(where, _offset(data, batch.body), "a batch of log records is unreadable") from None
         if batch.damaged:
             bad = [part for part, item in zip(PartName, items, strict=True) if item and not _is_intact(*item)]

@@ -111,7 +111,7 @@ class Receiver:
         messages = split_messages(body, header.count) if receiving.expects(header.first) else None
         try:
             runs = () if messages else receiving.accept(header.first, split_items(body, header.count))
-        except (MalformedFrame, RemoteProtocolError):
+        except MalformedFrame, RemoteProtocolError:
             self._counts["frames_impossible"] += 1
             return
         streams.dirty[peer.id] = peer
@@ -166,7 +166,7 @@ class Receiver:
         try:
             envelopes = list(map(_decode_envelope, messages))
             deliveries = list(zip(envelopes, messages, strict=True))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             deliveries, numbers = self._well_formed(messages, first)
             envelopes = [envelope for envelope, _ in deliveries]
         get = self._router.routes.get
@@ -194,7 +194,7 @@ class Receiver:
             try:
                 deliveries.append((_decode_envelope(data), data))
                 numbers.append(number)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except msgspec.MsgspecError, UnicodeDecodeError:
                 self._counts["messages_malformed"] += 1
         return deliveries, numbers
 

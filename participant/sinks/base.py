@@ -73,7 +73,7 @@ class BatchRefused(SinkError):
         self.reason = reason
 
 
-def keeps_receipts(deliver: _Deliver) -> _Deliver:
+def keeps_receipts[Deliver: Callable[..., Any]](deliver: _Deliver) -> _Deliver:
     """Decorate a sink's ``deliver``, so that outputs with a receipt in its `SinkError` are not delivered again.
 
     Without it, the whole batch is retried. A ``deliver`` that wraps another sink's may pass on an error whose receipts

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from protocol.outages import SINK_ATTEMPTS, OutageJudge
 
@@ -11,7 +11,6 @@ if TYPE_CHECKING:
 
     from participant.sinks.base import SinkOutput
 
-T = TypeVar("T")
 
 _PROBES_MAX: Final = 8
 """How many other outputs are tried to recognize an outage. Each may take as long as a request that times out."""
@@ -21,7 +20,7 @@ class BadOutput(Exception):
     """An output that can never be encoded. The text describes the function's error."""
 
 
-class Encoder(Generic[T]):
+class Encoder[T]:
     """The encoding function of one sink. Errors of the sink's destination never pass through it."""
 
     def __init__(self, function: Callable[[SinkOutput], T]) -> None:

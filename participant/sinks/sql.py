@@ -215,7 +215,7 @@ class SqlSink:
             with _refusing_wrong_rows() if with_rows else contextlib.nullcontext():
                 connection.commit()
             fp("sink.after_commit")
-        except (FencedError, RowRefused):
+        except FencedError, RowRefused:
             self._roll_back()
             raise
         except Exception as error:

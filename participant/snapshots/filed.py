@@ -351,7 +351,7 @@ class SleeperIndex:
         self.merging.update(view.file for view in free[:count])
         return free[:count][::-1]
 
-    def merge(self, views: tuple[View, ...], new_scratch: NewScratch, page_bytes: int) -> Generator[None, None, None]:
+    def merge(self, views: tuple[View, ...], new_scratch: NewScratch, page_bytes: int) -> Generator[None]:
         """Replace these files with one, unless their shards change meanwhile. Yields after each small step."""
         files = [view.file for view in views]
         growth = cast("Growth", {})

@@ -59,7 +59,7 @@ class Copier:
         self._readable: set[str] = set()
         """Waiting chunks of JSON fields, which are not compressed."""
 
-    def add(self, refs: Iterable[ChunkRef]) -> Generator[Fetch | None, None, None]:
+    def add(self, refs: Iterable[ChunkRef]) -> Generator[Fetch | None]:
         """Copy these chunks, at the latest in `finish`."""
         for ref in refs:
             if not self._writer.has(ref):
@@ -69,20 +69,20 @@ class Copier:
                 yield from self._flush()
         yield None
 
-    def add_agent(self, record: AgentSnapshot) -> Generator[Fetch | None, None, None]:
+    def add_agent(self, record: AgentSnapshot) -> Generator[Fetch | None]:
         """Copy all chunks of an agent, at the latest in `finish`."""
         for field in record.fields:
             if field.serializer == "json":
                 self._readable.update(ref.digest for refs in (*field.segments, field.removed) for ref in refs)
         yield from self.add(agent_refs(record))
 
-    def finish(self) -> Generator[Fetch | None, None, None]:
+    def finish(self) -> Generator[Fetch | None]:
         """Finish the pack, so that `ChunkWriter.copy_of` knows all chunks that were added."""
         yield from self._flush()
         self._writer.finish_pack()
         self._readable.clear()
 
-    def _flush(self) -> Generator[Fetch | None, None, None]:
+    def _flush(self) -> Generator[Fetch | None]:
         fetch = self._waiting
         self._waiting = Fetch()
         self._waiting_bytes = 0
@@ -103,7 +103,7 @@ class Copier:
         batch: list[AgentSnapshot] = []
         shelved: set[str] = set()
 
-        def write_batch() -> Generator[Fetch | None, None, None]:
+        def write_batch() -> Generator[Fetch | None]:
             yield from self.finish()
             for record in batch:
                 merged.add(with_refs(record, self._writer.copy_of))

@@ -7,7 +7,7 @@ other agents with the same content.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from protocol.epochs.shelves import Shelves
     from protocol.ids import Digest
 
-T = TypeVar("T")
 
 _CHUNK_BYTES: Final = 512 * KIB
 _SHELF_CHUNKS: Final = 8
@@ -66,7 +65,7 @@ class ShelfPool:
                 continue
             try:
                 names = missing.intersection(self._known.index(shelf))
-            except (ObjectCorrupt, ObjectMissing):
+            except ObjectCorrupt, ObjectMissing:
                 continue
             useful = sum(map(size_of, names))
             if 2 * useful > size:
@@ -83,7 +82,7 @@ def shelve(blobs: Iterable[tuple[Digest, bytes]], writer: ChunkWriter) -> Iterat
         yield [writer.put(msgspec.msgpack.encode([index for index, _ in shelf]), {}), *(chunk for _, chunk in shelf)]
 
 
-def _groups(items: Iterable[T], weight: Callable[[T], int], full: int) -> Iterator[list[T]]:
+def _groups[T](items: Iterable[T], weight: Callable[[T], int], full: int) -> Iterator[list[T]]:
     group = []
     size = 0
     for item in items:

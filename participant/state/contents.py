@@ -125,7 +125,7 @@ def _msgpack_rounds(values: list[object]) -> Iterator[bytes | memoryview]:
         unknown: list[Any] = []
         try:
             data = msgspec.msgpack.encode(values, enc_hook=unknown.append)
-        except (ValueError, TypeError, OverflowError, RecursionError, AttributeError):
+        except ValueError, TypeError, OverflowError, RecursionError, AttributeError:
             yield from _walked_rounds(values, pickled=False)  # the turn may still make the value savable
             return
         yield memoryview(data)[len(container_header(len(values), is_map=False)) :]

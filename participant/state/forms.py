@@ -204,7 +204,7 @@ class BlocksForm:
                 self._schema.encode(value, agent, path)  # raises with a path relative to the whole value
                 raise
             blocks.append(before[index] if index < known and data == before[index] else data)
-        if len(blocks) == known and all(map(_same, blocks, before)):
+        if len(blocks) == known and all(map(_same, blocks, before, strict=False)):
             return before
         check_size(value, sum(map(len, blocks)), agent, path)
         return Blocks(blocks)

@@ -89,7 +89,7 @@ def _in_postgres(url: str, cluster: str, identity: str) -> Ledger:
         if not rows.was_opened():
             raise _no_ledger(database.where, cluster)
         database.refuse_others()
-    except (ConfigError, StoreError):
+    except ConfigError, StoreError:
         close()
         raise
     return Ledger(

@@ -115,7 +115,7 @@ def _find_secrets(name: object, value: object, redactors: list[Callable[[str], s
     elif isinstance(value, bytes):
         try:
             inner = msgspec.msgpack.decode(value)
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             inner = value.decode(errors="ignore")
         yield from _find_secrets(name, inner, redactors)
     elif isinstance(value, str):

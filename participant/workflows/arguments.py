@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.steps.rules import IN_STEP, is_async
 from protocol.errors import ConfigError, LimitExceeded, LocalProtocolError, Unsavable
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.workflow_run import WorkflowRun
 
-T = TypeVar("T")
 
 MISTAKES: Final = (TypeError, ValueError, AttributeError, ConfigError, LimitExceeded, Unsavable)
 """The errors with which a method of ``ctx`` refuses its arguments. A replay would pass the same ones."""
@@ -68,12 +67,12 @@ def _has_passed(duration: object) -> bool:
     return isinstance(seconds, int | float) and seconds <= 0
 
 
-def at_least_zero(duration: T) -> T | float:
+def at_least_zero[T](duration: T) -> T | float:
     """Turn a wait until a time that has passed into a wait of zero."""
     return 0 if _has_passed(duration) else duration
 
 
-def at_least_a_moment(timeout: T) -> T | float:
+def at_least_a_moment[T](timeout: T) -> T | float:
     """Like `at_least_zero`, for a timeout that must be positive."""
     return _MOMENT_SECONDS if _has_passed(timeout) else timeout
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from participant.agents.calls.errors import CallCancelled, CallDeadlock, CallFailed, Rejected
 from participant.agents.context import Context
@@ -16,10 +16,8 @@ from participant.workflows.definition import definition_of
 from participant.workflows.messages import DONE, AwaitEnd, Outcome
 from protocol.calls import AWAIT_END
 
-R = TypeVar("R")
 
-
-class ChildWorkflow(Generic[R]):
+class ChildWorkflow[R]:
     """What `WorkflowContext.start` returns."""
 
     def __init__(self, context: Context, workflow: object, agent: str, start: Send | None = None) -> None:

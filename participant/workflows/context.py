@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.workflows.receiving import Receiver
     from participant.runtime.execution.workflows.sending import Sender
 
-F = TypeVar("F", bound=Callable[..., Any])
 M = TypeVar("M")
 R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
@@ -73,7 +72,7 @@ class _Absent:
         raise error
 
 
-def _checked(method: F) -> F:
+def _checked[F: Callable[..., Any]](method: F) -> F:
     """Keep a method's errors for wrong arguments from being retried, and report a missing ``await``."""
     description = f"ctx.{method.__name__}(...)"
 
@@ -93,7 +92,7 @@ def _checked(method: F) -> F:
     return cast("F", checked)
 
 
-def _with_any_timeout(method: F) -> F:
+def _with_any_timeout[F: Callable[..., Any]](method: F) -> F:
     """Let a method take a ``timeout`` that has already passed."""
 
     @wraps(method)

@@ -34,7 +34,7 @@ class _Decorator(Protocol):
 
 
 @overload
-def workflow(
+def workflow[*Arguments, R](
     function: Callable[[WorkflowContext, *Arguments], Coroutine[Any, Any, R]], /
 ) -> type[Workflow[R, *Arguments]]: ...
 @overload

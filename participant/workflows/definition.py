@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from datetime import datetime
 from types import SimpleNamespace
-from typing import Any, ClassVar, Generic, TypeVar, TypeVarTuple
+from typing import Any, ClassVar, TypeVarTuple
 
 import msgspec
 
@@ -21,7 +21,6 @@ from participant.workflows.messages import DONE, Outcome, SetSchedule
 from protocol.errors import not_a_string
 from protocol.ids import agent_id
 
-R = TypeVar("R")
 Arguments = TypeVarTuple("Arguments")
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -123,7 +122,7 @@ class Definition:
         return outcome.value(agent, result_type, for_client=for_client)
 
 
-class Workflow(Agent, Generic[R, *Arguments]):
+class Workflow[R, *Arguments](Agent):
     """The base of what `workflow` returns: an agent class that runs one function."""
 
     definition: ClassVar[Definition]

@@ -60,12 +60,12 @@ class _Node(msgspec.Struct):
     fields: tuple[_Field, ...] = ()
 
 
-def decode_entries(data: str, entries: type[list[_Entry]]) -> list[_Entry]:
+def decode_entries[Entry](data: str, entries: type[list[_Entry]]) -> list[_Entry]:
     """Decode `Catalog.data`. A malformed catalog is treated as empty, so that it cannot stop other processes."""
     try:
         packed = zlib.decompressobj().decompress(binascii.a2b_base64(data), CATALOG_DECODED_BYTES_MAX)
         return msgspec.msgpack.decode(packed, type=entries)
-    except (ValueError, RecursionError, zlib.error, msgspec.MsgspecError):
+    except ValueError, RecursionError, zlib.error, msgspec.MsgspecError:
         return []
 
 

@@ -115,7 +115,7 @@ class Quota(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbi
     burst: Annotated[float, msgspec.Meta(gt=0, le=1)] | None = None
     """The fraction of each rate that may be used at once."""
 
-    def overridden_by(self, other: "Quota") -> "Quota":
+    def overridden_by(self, other: Quota) -> Quota:
         """Return these figures, replaced by those that `other` sets."""
         return Quota(
             concurrency=other.concurrency or self.concurrency,

@@ -148,7 +148,7 @@ def decode_replies(data: bytes, name: str) -> list[Answer]:
 _Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)
 
 
-def _check_message_ids(entries: list[_Saved], name: str) -> list[_Saved]:
+def _check_message_ids[Saved: (FinishedStep, OpenQuestion)](entries: list[_Saved], name: str) -> list[_Saved]:
     for entry in entries:
         if len(entry.message_id) != MESSAGE_ID_BYTES:
             raise ObjectCorrupt("get", name, f"a message id of {len(entry.message_id)} bytes, not {MESSAGE_ID_BYTES}")
@@ -181,7 +181,7 @@ def _unwrapped(raw: msgspec.Raw, name: str) -> bytes | msgspec.Raw:
     return _decode(_bytes, raw, name) if view and view[0] in _BIN_HEADERS else raw
 
 
-def _decode_state(decoder: msgspec.msgpack.Decoder[_T], data: bytes, name: str) -> _T:
+def _decode_state[T](decoder: msgspec.msgpack.Decoder[_T], data: bytes, name: str) -> _T:
     """Decode state. A frozen record used as a dict key would decode to an unhashable map, so it becomes pairs."""
     try:
         return _decode(decoder, data, name)
@@ -211,7 +211,7 @@ def _with_pairs(data: bytes, name: str, depth: int, *, in_key: bool) -> bytes:
     return b"".join(parts)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[_T], data: bytes | msgspec.Raw, name: str) -> _T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[_T], data: bytes | msgspec.Raw, name: str) -> _T:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, TypeError) as error:

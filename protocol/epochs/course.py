@@ -39,15 +39,15 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
         """Dead letters are hashed with their steps. This is safe because a finished step's course never changes."""
         return hash(msgspec.structs.astuple(self))
 
-    def final(self) -> "Course":
+    def final(self) -> Course:
         """Return a copy without the fields that are only needed to keep counting runs."""
         return Course(self.how, self.incarnation, self.runs, self.exact, self.by, self.decision)
 
-    def recorded(self) -> "Course":
+    def recorded(self) -> Course:
         """Return the course for a turn that reuses the recorded outcome. `runs` refers to the earlier turn."""
         return Course(RECORDED, 0, self.runs, self.exact, self.by, self.decision)
 
-    def seen_in(self, incarnation: int) -> "Course":
+    def seen_in(self, incarnation: int) -> Course:
         """Return the course as seen by a turn in this incarnation."""
         return self.recorded() if self.incarnation != incarnation and self.how in _OUTCOMES else self
 

@@ -74,7 +74,7 @@ def is_canonical(data: bytes) -> bool:
     """Whether these bytes are canonical JSON, also with fields that this build does not know."""
     try:
         return _encoder.encode(msgspec.json.decode(data)) == data
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError, OverflowError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError, OverflowError:
         return False
 
 
@@ -284,7 +284,7 @@ def check_bytes(data: bytes, expected: str | None, name: str) -> None:
         raise ObjectCorrupt("get", name, f"expected digest {expected}, found {actual} over {len(data)} bytes")
 
 
-def _decode(
+def _decode[T: (Manifest, LocalSnapshot)](
     decoder: msgspec.json.Decoder[_T],
     data: bytes,
     name: str,

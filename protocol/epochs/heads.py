@@ -5,7 +5,7 @@ A mesh has many channels, and few change between epochs, so unchanged channel ro
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -28,7 +28,7 @@ _raw_head: Final = msgspec.msgpack.Decoder(_RawHead).decode
 _raw_rows: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
-class _Rows(Generic[_Row]):
+class _Rows[Row: (IncomingCut, OutgoingCut)]:
     """Caches each participant's latest incoming or outgoing channel rows."""
 
     def __init__(self, kind: type[_Row]) -> None:

@@ -40,7 +40,7 @@ def to_json(data: bytes) -> bytes:
     """Convert a msgpack value to a JSON line. A leading newline separates it from the pack's binary data."""
     try:
         plain = msgspec.msgpack.decode(data)
-    except (TypeError, msgspec.DecodeError):  # Python cannot hash one of its keys
+    except TypeError, msgspec.DecodeError:  # Python cannot hash one of its keys
         return b"\n%b\n" % msgspec.json.encode({"$msgpack": bytes(data)})
     return b"\n%b\n" % msgspec.json.encode(_tagged(plain))
 

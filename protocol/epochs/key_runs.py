@@ -73,7 +73,7 @@ class KeyCounts(msgspec.Struct, array_like=True, frozen=True, gc=False):
     direct: int = 0
     forwarded: int = 0
 
-    def minus(self, other: "KeyCounts") -> "KeyCounts":
+    def minus(self, other: KeyCounts) -> KeyCounts:
         """Subtract each counter."""
         return KeyCounts(self.direct - other.direct, self.forwarded - other.forwarded)
 
@@ -210,7 +210,7 @@ def decode_block(data: bytes, name: str) -> list[tuple[str, Answer]]:
     return [(agent, _decoded(decode_answer, reply, name)) for agent, reply in _decoded(_block, data, name)]
 
 
-def _decoded(decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import re
 import struct
-import sys
+from compression import zstd
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
 
@@ -39,11 +39,6 @@ from protocol.epochs.manifest import (
 )
 from protocol.errors import ObjectCorrupt, UnsupportedVersion, printable
 from protocol.limits import KIB, SNAPSHOT_OBJECT_BYTES_MAX
-
-if sys.version_info < (3, 14):
-    from backports import zstd
-else:
-    from compression import zstd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator
@@ -290,7 +285,7 @@ def _frames(data: bytes, name: str) -> Iterator[bytes]:
         yield frame
 
 
-def _decoded(decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:

@@ -58,7 +58,7 @@ def read_copy(store: ObjectStore, keys: ClusterKeys | None) -> LedgerCopy | None
     """
     try:
         copy = msgspec.json.decode(store.get(LEDGER_KEY, size_max=RAFT_SNAPSHOT_BYTES_MAX), type=LedgerCopy)
-    except (ObjectMissing, ObjectCorrupt, msgspec.MsgspecError, ValueError, RecursionError):
+    except ObjectMissing, ObjectCorrupt, msgspec.MsgspecError, ValueError, RecursionError:
         return None
     if keys is not None and not Endorsements(store, keys).accepts(signed_bytes(copy), copy.signature):
         return None

@@ -33,8 +33,8 @@ This module does not interpret chunks or track which packs are still needed.
 from __future__ import annotations
 
 import struct
-import sys
 from collections import OrderedDict
+from compression import zstd
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -48,11 +48,6 @@ from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreE
 from protocol.ids import Digest
 from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
 from protocol.ports import distant, map_parallel
-
-if sys.version_info < (3, 14):
-    from backports import zstd
-else:
-    from compression import zstd
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator

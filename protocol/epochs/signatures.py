@@ -42,7 +42,7 @@ def is_genuine(unsigned: bytes, signature: str, key: Ed25519PublicKey) -> bool:
     try:
         raw = base64.b64decode(signature, validate=True)
         key.verify(raw, _PURPOSE + unsigned)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return base64.b64encode(raw).decode() == signature  # the last character has bits to spare
 
@@ -77,7 +77,7 @@ def read_public_key(path: Path) -> Ed25519PublicKey:
     with path.open("rb") as file:
         try:
             key = load_pem_public_key(file.read(_KEY_FILE_BYTES_MAX))
-        except (ValueError, UnsupportedAlgorithm):
+        except ValueError, UnsupportedAlgorithm:
             key = None
     if not isinstance(key, Ed25519PublicKey):
         raise ConfigError("--key", f"{path} holds no Ed25519 public key; `cleancut keys public` writes a cluster's")

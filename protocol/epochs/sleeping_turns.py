@@ -56,7 +56,7 @@ class SleepingTurn(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     status: str = ""
     """A workflow's status."""
 
-    def shifted(self, ns: int) -> "SleepingTurn":
+    def shifted(self, ns: int) -> SleepingTurn:
         """Return a copy with all times moved `ns` later."""
         questions = tuple(
             replace(

@@ -48,7 +48,7 @@ def decode_tombstone(data: bytes) -> Tombstone | None:
         return None
     try:
         decoded = _decoder.decode(data)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError, OverflowError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError, OverflowError:
         return None
     return decoded if decoded.format == 1 and _encode(decoded) == data else None
 

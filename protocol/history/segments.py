@@ -307,7 +307,7 @@ def _frame(data: bytes) -> bytes:
     return zstd.compress(data, options=_OPTIONS)
 
 
-def _decoded(decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
     try:
         decompressor = zstd.ZstdDecompressor()
         data = decompressor.decompress(frame, SEGMENT_BYTES_MAX)

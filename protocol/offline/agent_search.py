@@ -215,7 +215,7 @@ def find_agents(
     try:
         stored = StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False)
         page = _prepare(store, stored, query, kinds).page()
-    except (ObjectMissing, ObjectCorrupt):
+    except ObjectMissing, ObjectCorrupt:
         if is_removed(store, epoch):
             raise epoch_gone(epoch) from None
         raise
@@ -323,7 +323,7 @@ class _Search:
         try:
             self._waiting = messages_outside_mailboxes(self._store, self._epoch, query.kind)
             knows_messages = True
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             knows_messages = False
         rows, after = self._rows(self._records(erased))
         agents = [row for row in rows if isinstance(row, MatchingAgent)]
@@ -435,7 +435,7 @@ class _Search:
             try:
                 if not self._holds(condition, record):
                     return False
-            except (UnreadableField, ObjectCorrupt, PartialRecord):
+            except UnreadableField, ObjectCorrupt, PartialRecord:
                 continue  # `_row` reports it
         return True
 
@@ -521,7 +521,7 @@ class _Search:
                 )
                 for field in fields
             }
-        except (UnreadableField, ObjectCorrupt):
+        except UnreadableField, ObjectCorrupt:
             return None
 
     def _fetch_with_next_candidates(self, refs: list[ChunkRef]) -> None:

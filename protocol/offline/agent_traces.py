@@ -80,7 +80,7 @@ class AgentTraces:
                 members = with_members(self._cached, read_outline(self._cached, epoch)).members
                 # No search ends at its first match, because `found` must be complete.
                 matches = [match for member in members for match in self._search(member.snapshot)]
-            except (ObjectMissing, ObjectCorrupt):
+            except ObjectMissing, ObjectCorrupt:
                 matches = [not is_removed(self._store, epoch)]
             if any(matches):
                 holders.append(epoch)

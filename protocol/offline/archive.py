@@ -75,7 +75,7 @@ def _format_of(store: ObjectStore) -> int:
     """Return the store's data format. The archive uses the same, so the same releases can read both."""
     try:
         number = int(msgspec.json.decode(store.get(FORMAT_KEY, size_max=4 * KIB))["format"])
-    except (ObjectMissing, msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError):
+    except ObjectMissing, msgspec.MsgspecError, ValueError, LookupError, TypeError, RecursionError:
         return DATA_FORMAT
     return number if number >= UNIFIED_FORMAT_MIN else 1
 
@@ -133,7 +133,7 @@ class Archive:
         try:
             member = tarfile.TarInfo.frombuf(block, "ascii", "strict")
             canonical = block == _header(member.name, member.size) and member.name > next(reversed(self._extents), "")
-        except (tarfile.TarError, ValueError):
+        except tarfile.TarError, ValueError:
             member = None
             canonical = False
         if member is None or not canonical:

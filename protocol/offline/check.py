@@ -83,7 +83,7 @@ def check_store(
             result.whole.append(epoch)
         try:
             referenced.update(ref.key for ref in walk_epoch(cached, epoch, seen=seen))
-        except (StoreError, UnsupportedVersion):
+        except StoreError, UnsupportedVersion:
             complete = False
     for segment in segments_in(sizes.items()):
         into = Findings(stop_at_first=False)

@@ -247,7 +247,7 @@ def _read(store: ObjectStore, key: str) -> bytes:
     """The object; empty if it is gone or damaged."""
     try:
         return store.get(key, size_max=PACK_OBJECT_BYTES_MAX)
-    except (ObjectMissing, ObjectCorrupt):
+    except ObjectMissing, ObjectCorrupt:
         return b""
 
 

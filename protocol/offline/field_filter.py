@@ -322,7 +322,7 @@ def _readings(text: str, declared: FieldType) -> list[object]:
         return [text, _WORDS[text.lower()]]
     try:
         parsed = msgspec.json.decode(text)
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return [text]
     if isinstance(parsed, list) and declared.name not in {"list", "set"}:
         return [text, parsed, *parsed]

@@ -130,7 +130,7 @@ def _fits(value: object, member: FieldType) -> bool:
         if member.tag is not None and item_of(value, member.tag[0]) != member.tag[1]:
             return False
         converted(value, member)
-    except (LookupError, ValueError, UnreadableField):
+    except LookupError, ValueError, UnreadableField:
         return False
     return True
 
@@ -249,5 +249,5 @@ def agrees(saved: object, partial: object) -> bool:
     if isinstance(saved, dict) and isinstance(partial, dict):
         return saved.keys() == partial.keys() and all(agrees(saved[key], partial[key]) for key in saved)
     if isinstance(saved, list) and isinstance(partial, list):
-        return len(saved) == len(partial) and all(map(agrees, saved, partial))
+        return len(saved) == len(partial) and all(map(agrees, saved, partial, strict=False))
     return partial is OMITTED or saved == partial

@@ -60,7 +60,7 @@ def read_time(name: str, text: str, now: datetime) -> datetime:
     examples = '"14:01", "yesterday 23:30", "2h ago", "2026-03-01 14:01" or "2026-03-01T14:01:30Z"'
     try:
         when = _parse_iso_fallback(text, now)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ConfigError(name, f"{quoted} is no time: specify one such as {examples}") from None
     warn_ambiguous(f"{name}: {quoted} is read as {in_words(when)}; a clear form is one such as {examples}")
     return when

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
-from typing import Generic, TypeAlias, TypeVar
+from typing import TypeAlias
 
 import msgspec
 
@@ -18,10 +18,9 @@ from protocol.ports import ObjectStore
 
 Piece: TypeAlias = tuple[str, str]
 """A key, and a chunk's digest or "" for the whole object."""
-Name = TypeVar("Name", int, str)
 
 
-class Share(msgspec.Struct, Generic[Name]):
+class Share[Name: (int, str)](msgspec.Struct):
     """The bytes that one epoch, participant or agent references."""
 
     name: Name
@@ -53,7 +52,7 @@ class Usage(msgspec.Struct, kw_only=True):
     """Epochs that could not be counted, and why."""
 
 
-class _Tally(Generic[Name]):
+class _Tally[Name: (int, str)]:
     def __init__(self) -> None:
         self._totals: dict[Name, int] = {}
         self._own: Counter[Name] = Counter()

@@ -268,7 +268,7 @@ class _EpochVerification:
             return None
         try:
             return str(msgspec.json.decode(data, type=dict[str, Any]).get("cluster"))
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
             self._findings.add("corrupt", "not a valid store format file", key=FORMAT_KEY)
             return None
 

@@ -110,7 +110,7 @@ def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestr
             continue
         try:
             candidate = read_outline(store, number)
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             continue
         newest = recent[0] if recent else candidate
         if newest.started_at - candidate.started_at > SLEEPERS_FALLBACK_NS_MAX:
@@ -124,7 +124,7 @@ def epoch_without(store: ObjectStore, damage: Damage, epoch: int | None, ancestr
     def is_free(outline: Manifest) -> bool:
         try:
             return packs.isdisjoint(StoredEpoch(store, outline).manifest.packs)
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             return False
 
     # Every epoch since the one that wrote a pack references it, so binary search applies.
@@ -165,7 +165,7 @@ def _packs_in(store: ObjectStore, snapshot: str) -> Iterator[str]:
 def _is_intact(store: ObjectStore, pack: str) -> bool:
     try:
         data = store.get(pack_key(pack), size_max=2 * PACK_BYTES_MAX)
-    except (ObjectCorrupt, ObjectMissing):
+    except ObjectCorrupt, ObjectMissing:
         return False
     if intact := is_pack(data, pack):
         remember_index(store, pack, data)
@@ -180,7 +180,7 @@ def _affected_agents(store: ObjectStore, agents: Iterable[AgentSnapshot], suspec
     for pack in sorted(suspects):
         try:
             reader.pack(pack)
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             lost.add(pack)
     for agent in agents:
         for ref in agent_refs(agent):
@@ -189,6 +189,6 @@ def _affected_agents(store: ObjectStore, agents: Iterable[AgentSnapshot], suspec
                     affected[agent.id] = ref.pack
                 elif ref.pack in suspects:
                     reader.read(ref)
-            except (ObjectCorrupt, ObjectMissing):
+            except ObjectCorrupt, ObjectMissing:
                 affected[agent.id] = ref.pack
     return affected

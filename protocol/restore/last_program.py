@@ -48,7 +48,7 @@ def read_last_program(folder: Path) -> LastProgram | None:
     """Read the description. Returns None if it is missing or unreadable; the next start rewrites it."""
     try:
         return msgspec.json.decode(read_large(folder / COORDINATOR_NAME / PROGRAM_NAME), type=LastProgram)
-    except (OSError, msgspec.MsgspecError, UnicodeError, RecursionError):
+    except OSError, msgspec.MsgspecError, UnicodeError, RecursionError:
         return None
 
 

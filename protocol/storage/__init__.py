@@ -159,7 +159,7 @@ def _format_of(store: ObjectStore, cluster: ClusterName, *, create: bool, mint: 
 def _checked(store: ObjectStore, cluster: ClusterName, data: bytes) -> _Format:
     try:
         document = msgspec.json.decode(data, type=_Format)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ValueError:
         raise ObjectCorrupt(
             "open",
             FORMAT_KEY,

@@ -158,7 +158,7 @@ def _aws_profile(env: Mapping[str, str]) -> dict[str, str]:
 def _check_google_file(path: str) -> None:
     try:
         kind = json.loads(Path(path).read_bytes())["type"]
-    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, RecursionError:
         return  # obstore says what is wrong with it
     if kind not in ("service_account", "authorized_user"):
         raise ConfigError(

@@ -147,7 +147,7 @@ class EncryptedStore:
         """The id of the key with which new objects are encrypted."""
         try:
             return msgspec.json.decode(self.inner.get(FORMAT_KEY, size_max=4 * KIB), type=_Format).key
-        except (msgspec.MsgspecError, ValueError):
+        except msgspec.MsgspecError, ValueError:
             raise StoreError("get", FORMAT_KEY, "it names no key any more; run `cleancut keys encrypt`") from None
 
     def _lacks(self, key_id: str) -> str:

@@ -114,7 +114,7 @@ class HdfsStore:
                     file.write(data)
                     file.hsync()
             self._client.rename(draft, path, overwrite=overwrite)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             with suppress(OSError, RuntimeError):
                 self._client.delete(draft)
             raise

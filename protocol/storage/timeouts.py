@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from protocol.storage.urls import shown
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 SILENCE_SECONDS: Final = 12.0
 """A little more than a bucket's own limit, whose report says more."""
@@ -34,7 +33,7 @@ def warning_if_slow(url: str) -> Iterator[None]:
         timer.join()
 
 
-def call_with_timeout(work: Callable[[], T], seconds: float) -> T:
+def call_with_timeout[T](work: Callable[[], T], seconds: float) -> T:
     """Run work that cannot be interrupted in a thread. After a `TimeoutError` it may still take effect."""
     results: list[T] = []
     errors: list[BaseException] = []

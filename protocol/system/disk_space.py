@@ -112,7 +112,7 @@ class DiskSpace:
         return self.may_wait
 
 
-async def retry_startup(
+async def retry_startup[T](
     sleep: Callable[[float], Awaitable[None]],
     attempt: Callable[[], Awaitable[T]],
     given_up: Callable[[], bool] = lambda: False,

@@ -27,7 +27,7 @@ def raise_limit(wanted: int) -> None:
     while files_max() < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             wanted //= 2  # macOS has a ceiling below its hard limit
 
 

@@ -11,13 +11,12 @@ if TYPE_CHECKING:
 
 YOUNG_OBJECTS: Final = 10_000
 """Allocations between collections. Most objects of a call or an epoch are freed by then, and a scan takes 1 ms."""
-_DEFAULTS: Final = frozenset({700, 2_000})
-"""The default thresholds of Python up to 3.12, and from 3.13."""
+_DEFAULT_THRESHOLD: Final = 2_000
 
 
 def collect_less() -> int | None:
     """Raise the first threshold, unless the program has set one. Returns the replaced one."""
-    if (threshold := gc.get_threshold()[0]) not in _DEFAULTS:
+    if (threshold := gc.get_threshold()[0]) != _DEFAULT_THRESHOLD:
         return None
     gc.set_threshold(YOUNG_OBJECTS)
     return threshold

@@ -259,7 +259,7 @@ def _same_repository(get: Get, one: TreeEntry, other: TreeEntry) -> bool:
             return False
         try:
             staged = [read_index(b"".join(content(get, entry))) for entry in (old, new)]
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             return False
         if staged[0] is None or staged[0] != staged[1]:
             return False

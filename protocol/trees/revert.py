@@ -165,6 +165,6 @@ def _lines(get: Get, entry: TreeEntry | None) -> set[bytes]:
         return {entry.digest.encode()}
     try:
         data = b"".join(content(get, entry))
-    except (ObjectCorrupt, ObjectMissing):
+    except ObjectCorrupt, ObjectMissing:
         return {entry.digest.encode()}
     return {line.strip() for line in data.splitlines()} - {b""}

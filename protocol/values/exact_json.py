@@ -33,7 +33,7 @@ def loads(text: str | bytes) -> Any:  # noqa: ANN401 - JSON
     """
     try:
         return _decode_strictly(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         # The standard decoder also accepts UTF-16 and lone surrogates, and gives better error messages.
         pass
     return _decode(text if isinstance(text, str) else text.decode(json.detect_encoding(text), "surrogatepass"))

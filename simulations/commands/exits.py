@@ -41,7 +41,7 @@ class Simulate(click.Group):
         """Run a command."""
         try:
             return super().invoke(ctx)
-        except (click.ClickException, click.exceptions.Exit, click.Abort, Failure, SnapshotError, BrokenPipeError):
+        except click.ClickException, click.exceptions.Exit, click.Abort, Failure, SnapshotError, BrokenPipeError:
             raise
         except OSError as error:
             prefix = f"{error.filename}: " if error.filename else ""

@@ -15,7 +15,7 @@ import math
 import re
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from coordinator.cli.exits import Exit, Failure
 from protocol.advice import install_command
@@ -55,7 +55,7 @@ def who():
 """
 
 
-def run_on_dask(
+def run_on_dask[Result](
     seeds: Iterator[int],
     *,
     url: str,
@@ -82,14 +82,16 @@ def run_on_dask(
         client.close(timeout=CONNECT_SECONDS)
 
 
-def run_there(
+def run_there[Result](
     seed: int, mutant: str, build: str, timeout: float, *, run_one: Callable[[int, str], _Result]
 ) -> _Result | Outcome | str:
     """Run a seed on a worker. Return the outcome, or the worker's build digest if it is not the expected one."""
     return _PROCESS.run(partial(_run_if_same_build, mutant=mutant, build=build, run_one=run_one), seed, timeout)
 
 
-def _run_if_same_build(seed: int, *, mutant: str, build: str, run_one: Callable[[int, str], _Result]) -> _Result | str:
+def _run_if_same_build[Result](
+    seed: int, *, mutant: str, build: str, run_one: Callable[[int, str], _Result]
+) -> _Result | str:
     own = build_digest()
     if own != build:
         return own or "a build whose sources cannot be read"
@@ -127,7 +129,7 @@ def _check_url(url: str) -> None:
         raise Failure(Exit.USAGE, f"{url[:80]!r} is not a valid Dask scheduler address", "such as tcp://10.0.0.7:8786")
 
 
-class _Sweep(Generic[_Result]):
+class _Sweep[Result]:
     """One sweep with a connected client."""
 
     def __init__(

@@ -67,7 +67,7 @@ def describe_exit(code: int | None) -> str:
     return f"was killed by {name}{' (out of memory?)' if name == 'SIGKILL' else ''}"
 
 
-def run_here(
+def run_here[Result](
     seeds: Iterator[int],
     *,
     jobs: int,
@@ -108,7 +108,7 @@ def run_here(
                 worker = pipes[pipe]
                 try:
                     answer = worker.pipe.recv()
-                except (EOFError, OSError):
+                except EOFError, OSError:
                     workers.remove(worker)
                     cause = worker.how_it_ended()
                     if not worker.ready:
@@ -143,5 +143,5 @@ def _work(pipe: Connection, mutant: str, run_one: Callable[[int, str], object]) 
         pipe.send(_READY)
         while True:
             pipe.send(run_one(pipe.recv(), mutant))
-    except (EOFError, BrokenPipeError, ConnectionResetError):
+    except EOFError, BrokenPipeError, ConnectionResetError:
         return  # the parent has ended

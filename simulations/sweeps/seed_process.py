@@ -42,7 +42,7 @@ class SeedProcess:
             try:
                 pipe.send((run_one, seed, timeout))
                 return cast("_Result", pipe.recv())
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 code = self.close()
             if code == -signal.SIGALRM:
                 return timed_out(seed, timeout)
@@ -78,7 +78,7 @@ def _serve(pipe: Connection) -> None:
             result = run_one(seed)
             signal.setitimer(signal.ITIMER_REAL, 0)
             pipe.send(result)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         return  # the worker has ended
 
 

@@ -360,7 +360,7 @@ def _several_sinks(given: Iterable[SinkName | str]) -> Iterable[SinkName | str]:
     return (given,) if isinstance(given, str) else given
 
 
-def synchronous(name: str, function: _Function) -> _Function:
+def synchronous[Function](name: str, function: _Function) -> _Function:
     """Return the argument `name`, or raise `ConfigError` if it is not a synchronous function or None."""
     if function is not None and (not callable(function) or iscoroutinefunction(function)):
         raise ConfigError(name, f"{function!r} is not a synchronous function; pass one that is defined without async")

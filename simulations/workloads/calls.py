@@ -257,7 +257,7 @@ class Calls(WorkloadWithoutTotal):
                 )
         except CallFailed as error:
             self.oracle.expect(not incarnation or incarnation != clients.incarnation(), f"call {name}: {error}", "I45")
-        except (SnapshotError, CallTimeout):
+        except SnapshotError, CallTimeout:
             return
 
     async def _listen(

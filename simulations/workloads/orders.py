@@ -347,7 +347,7 @@ class Orders(AwaitedWorkload):
         try:
             async with asyncio.timeout(3):
                 await process.submit(desk, Order(1 + len(self.acknowledged), name), "")
-        except (SnapshotError, TimeoutError):
+        except SnapshotError, TimeoutError:
             return  # the outcome is unknown
         self.acknowledged[name] = (desk, [process.name])
 
@@ -436,7 +436,7 @@ class Orders(AwaitedWorkload):
                 status = await answered_by_consulting(process, token, answer)
             else:
                 status = await process.answer(token, answer)
-        except (Refused, SnapshotError):
+        except Refused, SnapshotError:
             return
         process.cluster.probes.hit(f"question.{status}")
         if status == "taken" and not self._ways[process].asks_again:

@@ -86,7 +86,7 @@ class Settler:
                 how = DID_NOT_HAPPEN if result is None else HAPPENED
                 request = SettleEffect(token=token, how=how, result=msgspec.json.encode(result), by="operator")
                 accepted = not (await process.consult(request)).code
-        except (Refused, SnapshotError):
+        except Refused, SnapshotError:
             return False
         if accepted:
             probe("operator.did_not_happen" if result is None else "operator.happened")

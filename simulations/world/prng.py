@@ -37,7 +37,7 @@ def log_uniform(random: Prng, low: int, high: int) -> int:
     return random.between(max(low, bound // 2), bound)
 
 
-def shuffled(random: Prng, items: Sequence[_Item]) -> list[_Item]:
+def shuffled[Item](random: Prng, items: Sequence[_Item]) -> list[_Item]:
     """The items in random order (Fisher and Yates)."""
     result = list(items)
     for index in range(len(result) - 1, 0, -1):
@@ -46,7 +46,7 @@ def shuffled(random: Prng, items: Sequence[_Item]) -> list[_Item]:
     return result
 
 
-def sample(random: Prng, items: Sequence[_Item], count: int) -> list[_Item]:
+def sample[Item](random: Prng, items: Sequence[_Item], count: int) -> list[_Item]:
     """A random selection of the items, in their original order."""
     chosen = sorted(shuffled(random, range(len(items)))[:count])
     return [items[index] for index in chosen]

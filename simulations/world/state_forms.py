@@ -121,7 +121,7 @@ class AwaitingForms(StateForms):
             fields[name] = dict(value.items()) if isinstance(value, KeyedState) else value
         try:
             return _encode(_canonical(msgspec.msgpack.decode(_encode(fields))))
-        except (TypeError, ValueError, msgspec.MsgspecError):
+        except TypeError, ValueError, msgspec.MsgspecError:
             return b""
 
 

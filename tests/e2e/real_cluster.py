@@ -219,7 +219,7 @@ class RealCluster(LocalCluster):
         async def follows() -> bool:
             try:
                 status, document, _ = await self.status_of(one, "?fresh=1")
-            except (OSError, aiohttp.ClientError, TimeoutError):
+            except OSError, aiohttp.ClientError, TimeoutError:
                 return False
             return status == 200 and bool(document["leader"])
 

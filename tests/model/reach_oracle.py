@@ -24,13 +24,11 @@ from collections import deque
 from collections.abc import Hashable
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-State = TypeVar("State")
-Message = TypeVar("Message", bound=Hashable)
 Channel = tuple[str, str]
 """Source and target."""
 
@@ -44,7 +42,7 @@ class Kind(Enum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryEvent(Generic[Message]):
+class HistoryEvent[Message: Hashable]:
     """One event of one participant."""
 
     participant: str
@@ -61,7 +59,7 @@ class HistoryEvent(Generic[Message]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RecordedCut(Generic[State, Message]):
+class RecordedCut[State, Message: Hashable]:
     """What a snapshot says."""
 
     states: Mapping[str, State]
@@ -90,7 +88,7 @@ class Refutation:
         return f"{self.fault.value}: {self.detail}"
 
 
-def check_reachability(
+def check_reachability[State, Message: Hashable](
     *,
     initial: Mapping[str, State],
     history: Sequence[HistoryEvent[Message]],
@@ -154,7 +152,7 @@ def check_reachability(
     return None
 
 
-def _play(
+def _play[State, Message: Hashable](
     states: dict[str, State],
     channels: dict[Channel, deque[Message]],
     events: Iterable[HistoryEvent[Message]],
@@ -177,7 +175,9 @@ def _play(
     return None
 
 
-def _check_history(initial: Mapping[str, State], history: Sequence[HistoryEvent[Message]]) -> None:
+def _check_history[State, Message: Hashable](
+    initial: Mapping[str, State], history: Sequence[HistoryEvent[Message]]
+) -> None:
     after: dict[str, bool] = {}
     for number, event in enumerate(history):
         who = event.participant

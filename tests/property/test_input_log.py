@@ -121,7 +121,7 @@ class World:
                 return self.input_log
             try:
                 await self.crash(power=False)
-            except (StoreError, ProcessDied):
+            except StoreError, ProcessDied:
                 self.input_log = None
         raise AssertionError("it does not start")
 
@@ -140,14 +140,14 @@ class World:
         self.incarnation += 1
         try:
             await self._restore(input_log)
-        except (StoreError, RecoveryError):
+        except StoreError, RecoveryError:
             self.failed = True
 
     async def send(self, number: int) -> None:
         input_log = await self.ensure()
         try:
             taken = await input_log.add(AGENT, "order", 1, msgspec.msgpack.encode(number), token=f"t{number}")
-        except (StoreError, FencedError, Refused):
+        except StoreError, FencedError, Refused:
             return
         except BaseException as error:
             if not isinstance(error, ProcessDied):

@@ -179,7 +179,7 @@ def test_any_wrong_byte_of_an_object_gives_a_snapshot_or_a_clear_error():
         for wrong in (data[:at], data[:at] + bytes([data[at] ^ 0x41]) + data[at + 1 :]):
             try:
                 snapshot_of([decode_object(wrong, digest(wrong))])
-            except (ObjectCorrupt, UnsupportedVersion):
+            except ObjectCorrupt, UnsupportedVersion:
                 refused += 1
     assert refused > len(data)
 

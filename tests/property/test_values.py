@@ -41,7 +41,7 @@ RECORDS = ["dataclass", "Struct", "model", "computes"]
 
 
 @dataclasses.dataclass
-class Page(typing.Generic[T]):
+class Page[T]:
     item: T
     cursor: str = ""
 
@@ -227,5 +227,5 @@ def converted(value: Any, copy: Any) -> bool:
     if isinstance(value, set | frozenset):
         return value == copy and all(any(converted(one, other) for other in copy) for one in value)
     if isinstance(value, list | tuple):
-        return len(value) == len(copy) and all(map(converted, value, copy))
+        return len(value) == len(copy) and all(map(converted, value, copy, strict=False))
     return seen(copy) == seen(value)

@@ -142,7 +142,7 @@ def json_of(data: bytes, otherwise: Any) -> Any:
     for decode in (msgspec.json.decode, json.loads):
         try:
             return decode(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
     return otherwise
 
@@ -182,7 +182,7 @@ def _frames(body: bytes) -> Iterator[Any]:
         offset = offset + size
         try:
             yield json_of(base64.b64decode(event["bytes"]), _UNREADABLE)
-        except (LookupError, TypeError, ValueError):  # The Converse API does not wrap its events.
+        except LookupError, TypeError, ValueError:  # The Converse API does not wrap its events.
             yield event
     if offset < len(body):
         yield _UNREADABLE

@@ -95,7 +95,7 @@ async def run_tool(
     invoke = functools.partial(inner, tool, tool_input, *more, **settings)
     try:
         pinned.validate_arguments(tool, copy.copy(tool_input), call_id)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # The tool refuses these arguments, so it does nothing that could be in doubt. An earlier version may have.
         if not (call_id and _was_started(caller, tool.name, call_id)):
             return await caller.wait(invoke())

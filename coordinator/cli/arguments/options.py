@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 ADDRESS_DEFAULT: Final = "127.0.0.1:7400"
 TIMEOUT_DEFAULT: Final = 10.0
@@ -29,7 +27,7 @@ def _to_path(_context: click.Context, _option: click.Parameter, text: str | None
     return None if text is None else Path(text)
 
 
-def cluster_options(function: Callable[P, R]) -> Callable[P, R]:
+def cluster_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Add the connection options to a command, which receives them as keyword arguments."""
     decorators = (
         click.option(

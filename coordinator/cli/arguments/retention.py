@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -13,7 +13,6 @@ from protocol.limits import KEPT_EPOCHS_MAX, KEPT_EPOCHS_MIN
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-F = TypeVar("F", bound="Callable[..., Any]")
 
 _PERIODS: Final = {
     "hourly": "hours (24)",
@@ -24,7 +23,7 @@ _PERIODS: Final = {
 }
 
 
-def keep_options(command: F) -> F:
+def keep_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options. They reach the command under the API's names."""
     count = click.IntRange(0, KEPT_EPOCHS_MAX)
     options = (

@@ -16,7 +16,7 @@ import stat
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 
-R = TypeVar("R")
 
 TOKEN_BYTES_MAX: Final = 4096
 NOT_FOR_A_DATABASE: Final = {
@@ -362,7 +361,7 @@ def read_token(path: Path) -> str:
     return token.decode("ascii")
 
 
-def pass_session(function: Callable[..., R]) -> Callable[..., R]:
+def pass_session[R](function: Callable[..., R]) -> Callable[..., R]:
     """Give a command the `cluster_options`; it gets a `Session` as its first argument."""
 
     @cluster_options

@@ -182,7 +182,7 @@ def format_time(milliseconds: object) -> str:
         return ""
     try:
         return datetime.fromtimestamp(milliseconds / 1000, UTC).strftime("%Y-%m-%d %H:%M:%SZ")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{milliseconds} ms"
 
 

@@ -380,7 +380,7 @@ def _lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
     while True:
         try:
             line = response.readline(LINE_BYTES_MAX)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return
         if not line:
             return
@@ -413,7 +413,7 @@ def _reason(error: Exception) -> str:
 def _parsed(place: ApiAddress, answer: bytes) -> Any:  # noqa: ANN401 - JSON
     try:
         return json.loads(answer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Failure(
             Exit.FAILED, f"{place} responded, but is not a Cleancut coordinator", "is this address a coordinator's API?"
         ) from None
@@ -426,7 +426,7 @@ def _error_of(place: ApiAddress, status: int, answer: bytes) -> Failure:
         code = str(error["code"])
         message = str(error["message"])
         hint = str(error.get("hint") or "")
-    except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
+    except ValueError, RecursionError, KeyError, TypeError, AttributeError:
         hint = "a proxy limits the size of a request" if status == 413 else "is this address a coordinator's API?"
         return from_http(status, f"http-{status}", f"{place} answers with HTTP status {status}", hint)
     if status == 401 and not hint:

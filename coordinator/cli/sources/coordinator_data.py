@@ -49,7 +49,7 @@ def own_ledgers(cluster: str, alone: Path | None, configs: Iterable[CoordinatorC
             ledgers.append(read(config))
         except UnsupportedVersion:
             raise
-        except (SnapshotError, OSError):
+        except SnapshotError, OSError:
             continue  # callers fall back to the store's copy
     return ledgers
 

@@ -47,7 +47,7 @@ class FolderSource:
         """Whether the program runs."""
         try:
             api_socket.connect(self.path).close()
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         return True
 

@@ -119,7 +119,7 @@ class Server:
             raise ApiError(403, "wrong-role", "this route is not available in the web UI", "ask a coordinator")
         try:
             body = exact_json.loads(data) if (data := await read_body(request)) else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ApiError(400, "bad-json", "the body is not JSON") from None
 
         ask = partial(self._source.ask, request.method, path, dict(request.query), body)

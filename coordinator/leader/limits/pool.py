@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from coordinator.leader.limits.meter import NEVER, Charge, Meter
 from coordinator.leader.limits.queue import FairQueue, Ticket
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
     from protocol.control.permits import PermitState
 
-K = TypeVar("K")
 
 _SAMPLES: Final = 64
 """How many finished steps the token reservations are learned from."""
@@ -293,7 +292,7 @@ class Pool:
             self.tokens.settle(tokens, used, now)
 
 
-def _decrement(counts: Counter[K], key: K) -> None:
+def _decrement[K](counts: Counter[K], key: K) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]

@@ -115,7 +115,7 @@ class ClusterAlerts:
         try:
             answer = await self._service.forward.pass_on(request, seconds_max=ASK_SECONDS_MAX, path="/v1/status")
             return json.loads(answer.text or "") if answer.status == 200 else {}
-        except (ApiError, ValueError):
+        except ApiError, ValueError:
             return {}
 
     async def follow(self, request: web.Request) -> None:

@@ -250,7 +250,7 @@ def _name(request: web.Request) -> str:
     name = request.match_info["name"]
     try:
         return str(msgspec.convert(name, KeyName))
-    except (msgspec.ValidationError, UnicodeError):
+    except msgspec.ValidationError, UnicodeError:
         raise ApiError(400, "bad-name", f"{name[:80]!a} is not a valid token name") from None
 
 

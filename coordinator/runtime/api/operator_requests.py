@@ -455,7 +455,7 @@ def document_of(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
 def _document(answer: Consulted) -> dict[str, Any] | None:
     try:
         document = json.loads(answer.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return document if isinstance(document, dict) else None
 

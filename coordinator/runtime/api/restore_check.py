@@ -175,7 +175,7 @@ class RestoreChecks:
                     messages=False,
                     seconds=_BEFORE_RESTORE_SECONDS,
                 )
-            except (ObjectCorrupt, ObjectMissing):
+            except ObjectCorrupt, ObjectMissing:
                 return  # The state machine records the damage, and may fall back to an older epoch.
         if plan.missing_input:
             problem = f"the log of {plan.missing_input[0]} no longer has all input that came after it"

@@ -217,7 +217,7 @@ class StoreWork:
                     elif _may_be_sparse(reader, live, marks.filed[pack]):
                         sparse[pack] = use
                         continue
-                except (ObjectMissing, ObjectCorrupt):
+                except ObjectMissing, ObjectCorrupt:
                     continue  # it stays as it is, for `store check` to name
             dense[pack] = use
         yield from marks.add_filed(sparse.keys())

@@ -62,7 +62,7 @@ def read_index(setting: str, backup: Path) -> Index | None:
     """Read a backup's index; None if no backup was completed there. Raises `ConfigError`."""
     try:
         index = msgspec.json.decode((backup / INDEX_NAME).read_bytes(), type=Index)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ConfigError(setting, f"{backup / INDEX_NAME} is damaged: {error}") from None

@@ -56,13 +56,13 @@ def read_traces(store: ObjectStore, keys: ClusterKeys, fork: Fork | None) -> Sto
     fences = [int(match[1]) for match in map(_FENCE_KEY.fullmatch, store.list(FENCES_PREFIX)) if match]
     numbers = Numbers(max(fences, default=0), 0, max(own, default=0), 0)
     if copy is not None:
-        numbers = Numbers(*map(max, numbers, copy.numbers))
+        numbers = Numbers(*map(max, numbers, copy.numbers, strict=False))
     return StoreEvidence(next((epoch for epoch in own if _has_manifest(store, epoch)), 0), numbers, copy)
 
 
 def _has_manifest(store: ObjectStore, epoch: int) -> bool:
     try:
         read_outline(store, epoch)
-    except (ObjectMissing, ObjectCorrupt, UnsupportedVersion):
+    except ObjectMissing, ObjectCorrupt, UnsupportedVersion:
         return False  # a tombstone, damage, or the collector was faster
     return True

@@ -282,7 +282,7 @@ class AuditReader:
                 return msgspec.json.decode(data, type=tuple[AuditEntry, ...])
         except ObjectMissing:
             return ()
-        except (ObjectCorrupt, msgspec.MsgspecError, ValueError):
+        except ObjectCorrupt, msgspec.MsgspecError, ValueError:
             pass
         return None
 

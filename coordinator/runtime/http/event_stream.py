@@ -110,7 +110,7 @@ class EventLog:
                 missed, events = self.since(seq)
                 await write_events(response, b"".join(_batch(seq, missed, events)))
                 seq = self.newest if not events else events[-1]["seq"]
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             pass  # The reader is gone or too slow; it comes back with its Last-Event-ID.
         finally:
             self.readers -= 1

@@ -144,7 +144,7 @@ class LeaderClient:
                 headers={"Retry-After": "1"},
             ) from None
 
-    async def events(self, request: web.Request, path: str, silence_max: float) -> AsyncGenerator[bytes, None]:
+    async def events(self, request: web.Request, path: str, silence_max: float) -> AsyncGenerator[bytes]:
         """Yield complete server-sent events from the leader, until its stream ends or it becomes unreachable."""
         url = self._leader_url()
         token = bearer_token(request)

@@ -532,7 +532,7 @@ class ParticipantHub:
                     await socket.send_bytes(data)
                 if armed():
                     _pass_sent(data)
-        except (ConnectionError, TimeoutError, RuntimeError):
+        except ConnectionError, TimeoutError, RuntimeError:
             # aiohttp raises RuntimeError for a write to a socket that is being closed.
             connection.close(CLOSE_TOO_SLOW, "commands cannot be delivered")
         code, reason = connection.closing or (1000, "")

@@ -48,10 +48,10 @@ async def probe(address: str) -> ProbeResult:
                         await loop.sock_connect(attempt, endpoint)
                         if await _stays_open(attempt):
                             return "listens"
-                    except (ConnectionRefusedError, ConnectionResetError):
+                    except ConnectionRefusedError, ConnectionResetError:
                         pass
                     refused += 1
-    except (OSError, ValueError, TimeoutError):
+    except OSError, ValueError, TimeoutError:
         return ""  # no such host, no way there, no answer
     return "refuses" if refused and refused == len(resolved) else ""
 
@@ -67,7 +67,7 @@ async def request_liveness(address: str) -> ProbeResult:
             with closing(writer):
                 writer.write(f"GET /livez HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
                 status = await reader.readline()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return "listens" if status.startswith(b"HTTP/1.1 200") else ""
 

@@ -24,7 +24,7 @@ class WorkHistory:
         self._replace(session, work)
         period = int(now // PERIOD_SECONDS)
         if self._peaks and self._peaks[-1][0] == period:
-            self._peaks[-1] = period, Work(*map(max, self._peaks[-1][1], self.total))
+            self._peaks[-1] = period, Work(*map(max, self._peaks[-1][1], self.total, strict=False))
         else:
             self._peaks.append((period, self.total))
 

@@ -152,7 +152,7 @@ class Replica(SyncObj):  # type: ignore[misc] # the library is untyped
             return ""
         try:
             result = self._machine_apply(command)
-        except (MemoryError, UnsupportedVersion):
+        except MemoryError, UnsupportedVersion:
             raise
         except Exception:
             logger.exception("the ledger raised; the command counts as applied without effect")

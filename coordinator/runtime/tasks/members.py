@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -41,7 +41,7 @@ class Coordinator(Protocol):
     async def in_thread(self, work: Callable[[], T], seconds: float | None = None) -> T: ...
 
 
-class Answers(msgspec.Struct, Generic[T]):
+class Answers[T](msgspec.Struct):
     """The responses of the members of one topology."""
 
     incarnation: int
@@ -66,7 +66,7 @@ async def probe(coordinator: Coordinator, query: ProbeTasks) -> Answers[TaskRepo
     return await ask_members(coordinator, query, TaskReport)
 
 
-async def ask_members(coordinator: Coordinator, query: ConsultRequest, response: type[T]) -> Answers[T]:
+async def ask_members[T](coordinator: Coordinator, query: ConsultRequest, response: type[T]) -> Answers[T]:
     """Send a request to all members, and decode their responses as this type."""
     hub = coordinator.hub
     state = coordinator.leader.ledger.state
@@ -90,7 +90,7 @@ async def ask_members(coordinator: Coordinator, query: ConsultRequest, response:
                 answers.reports.append(msgspec.json.decode(answer.body, type=response))
         except ApiError as error:
             answers.unanswered.append(f"{member.id}: {error.message}")
-        except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeError, RecursionError:
             answers.unanswered.append(f"{member.id}: its response cannot be decoded")
 
     await asyncio.gather(*map(ask, state.topology.members))

@@ -1,6 +1,6 @@
 # One image for workers, coordinators and the command `cleancut`.
 # Cleancut is not on PyPI. First: pip wheel --no-deps -w wheels /path/to/cleancut
-FROM python:3.11-slim
+FROM python:3.15-slim
 
 # These come before the code, so that a change of the code installs nothing anew.
 COPY wheels/ requirements.txt /wheels/

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 _OLDEST_EVERY: Final = 8
 
@@ -37,7 +36,7 @@ class Flow(NamedTuple):
     tenant: tuple[str, ...] = ()
 
 
-class FairQueue(Generic[T]):
+class FairQueue[T]:
     """Items by flow. The cost of an operation does not depend on the number of items or tenants."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from protocol.limits import THROTTLED_TURNS_MAX
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
 
-K = TypeVar("K")
 
 LONG_WAIT_NS: Final = 10_000_000_000
 """Longer than a change of leader, which stops all limits for a moment."""
@@ -199,7 +198,7 @@ class Throttle:
             self.on_open(flow)
 
 
-def _decrement(counts: Counter[K], key: K) -> None:
+def _decrement[K](counts: Counter[K], key: K) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]

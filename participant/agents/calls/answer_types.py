@@ -48,7 +48,7 @@ def returned_by(function: Callable[..., Any]) -> Any:  # noqa: ANN401 - a type f
     holder = types.SimpleNamespace(__annotations__={"return": function.__annotations__.get("return", Any)})
     try:
         return typing.get_type_hints(holder, getattr(function, "__globals__", {}))["return"]
-    except (NameError, AttributeError):
+    except NameError, AttributeError:
         return Any
 
 

@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from protocol.errors import misuse
 
-_AWAITED_RESULT: Final = (
-    r"object (NoneType|str) can't be used in 'await' expression|'(NoneType|str)' object can't be awaited"
-)
-"""Python's error, before and from 3.14. A send returns None or a token, so nothing of ours sees the ``await``."""
+_AWAITED_RESULT: Final = r"'(NoneType|str)' object can't be awaited"
+"""Python's error. A send returns None or a token, so nothing of ours sees the ``await``."""
 AWAIT_REMEDY: Final = (
     "Remove `await` if it stands before ctx.after, at, every, cancel_timer, send, emit, stream, forget or set_status, "
     "which return at once. To wait, use `await ctx.sleep(...)` or `await ctx.call(...)`"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
     from participant.agents.steps.rules import StepCall
 
-
-T = TypeVar("T")
 
 IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut blocking turn", default=None)
 """The context of the blocking handler that is running in this thread."""
@@ -81,7 +79,7 @@ def report(check: checks.Check, mistake: str, about: object = None) -> None:
         warn_once(check.describe(mistake), about)
 
 
-def watched(
+def watched[T](
     step: StepCall, call: Callable[[], Coroutine[Any, Any, T]], arguments: Collection[object]
 ) -> Coroutine[Any, Any, T]:
     """Call a step's function, and detect if it changes the agent's state or its own arguments."""

@@ -101,7 +101,9 @@ def addressed(target: Target, second: object, rest: tuple[object, ...]) -> tuple
     return agent, rest[0]
 
 
-def workflow_start(workflow: type[Startable[*Arguments]], name: str, *arguments: *Arguments) -> tuple[str, object]:
+def workflow_start[*Arguments](
+    workflow: type[Startable[*Arguments]], name: str, *arguments: *Arguments
+) -> tuple[str, object]:
     """Return the agent id and message for `Context.start`."""
     if not hasattr(workflow, "__cleancut_start__"):
         raise misuse(TypeError(f"ctx.start takes a function with @workflow, not {workflow!r:.80}"))

@@ -151,7 +151,7 @@ def _redacted(function: Callable[[str], str], turn: Turn) -> Turn:
     def value(data: bytes) -> bytes:
         try:
             return encode_turn(walk(msgspec.msgpack.decode(data)))
-        except (msgspec.MsgspecError, ValueError, TypeError, RecursionError):
+        except msgspec.MsgspecError, ValueError, TypeError, RecursionError:
             return left_out(data)
 
     return mapped(turn, value, text)

@@ -719,7 +719,7 @@ def actions_in(journal: Iterable[FinishedStep]) -> dict[Position, bytes]:
         return {}  # the run that reads this history logs the warning
 
 
-def _items_after(items: dict[bytes, _T], count: int) -> list[tuple[bytes, _T]]:
+def _items_after[T](items: dict[bytes, _T], count: int) -> list[tuple[bytes, _T]]:
     """All but the first `count` items. They are read from the end, so a page costs the same however many precede it."""
     return list(islice(reversed(items.items()), max(0, len(items) - count)))[::-1]
 

@@ -352,7 +352,7 @@ class Script:
             recorded = [*reached[lane], *lines]
             # The request may also be new, if the other lane had come no further.
             may_be_new = bool(own and asked) and len(recorded) == len(asked)
-            if (may_be_new or len(recorded) > len(asked)) and all(map(_fits, recorded, [*asked, line])):
+            if (may_be_new or len(recorded) > len(asked)) and all(map(_fits, recorded, [*asked, line], strict=False)):
                 fitting.append((may_be_new, lane))
         if fitting:
             self._swap_lanes(line.lane, min(fitting)[1], reached)

@@ -172,7 +172,7 @@ def next_time(schedule: Schedule, last: int, now: int) -> int:
 def _zone(name: str) -> tzinfo:
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError(
             f"every: this machine has no time zone {name[:80]!a}; "
             "specify a name such as 'Europe/Berlin', or install tzdata"

@@ -58,9 +58,9 @@ def _with_sorted_sets(plain: Any, value: Any) -> Any:  # noqa: ANN401 - a model 
     if isinstance(value, set | frozenset):
         return plain if all(type(item) in {int, float} for item in value) else sorted(plain, key=encode_plainly)
     if isinstance(plain, list):
-        return list(map(_with_sorted_sets, plain, value))
+        return list(map(_with_sorted_sets, plain, value, strict=False))
     if isinstance(value, dict):
-        return dict(zip(plain, map(_with_sorted_sets, plain.values(), value.values()), strict=True))
+        return dict(zip(plain, map(_with_sorted_sets, plain.values(), value.values(), strict=False), strict=True))
     return plain
 
 

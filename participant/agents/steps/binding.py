@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Final
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-_PLACEHOLDER: Final = getattr(functools, "Placeholder", object())  # Python 3.14
 _SHAPES_MAX: Final = 1024
 _VALID_SHAPES: Final[set[tuple[object, ...]]] = set()
 """Calls that are known to bind. The keys hold code objects, so closures share an entry and are not kept alive."""
@@ -31,7 +30,7 @@ def binding_error(function: Callable[..., Any], positional: int, keywords: Itera
             positional += 1
             target = target.__func__
         elif type(target) is functools.partial:
-            if any(value is _PLACEHOLDER for value in target.args):
+            if any(value is functools.Placeholder for value in target.args):
                 return ""
             positional += len(target.args)
             keywords = (*keywords, *target.keywords)
@@ -51,13 +50,8 @@ def binding_error(function: Callable[..., Any], positional: int, keywords: Itera
     if shape in _VALID_SHAPES or hasattr(target, "__signature__"):
         return ""
     signature = inspect.signature(target, follow_wrapped=False)
-    named = dict.fromkeys(keywords)
-    if target.__code__.co_flags & inspect.CO_VARKEYWORDS:
-        # These go to ``**keywords``, but before Python 3.13 `bind` can reject them.
-        for name in target.__code__.co_varnames[: target.__code__.co_posonlyargcount]:
-            named.pop(name, None)
     try:
-        signature.bind(*[None] * positional, **named)
+        signature.bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError as error:
         return str(error)
     if len(_VALID_SHAPES) >= _SHAPES_MAX:

@@ -10,7 +10,7 @@ Events, locks and clients are not watched, and neither is a long-lived object, w
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.steps.heuristics.forms import sort_of
 from participant.agents.steps.heuristics.long_lived import long_lived_name, long_lived_path
@@ -29,13 +29,12 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.steps.rules import StepCall
 
-T = TypeVar("T")
 
 _LARGE_BYTES: Final = 65_536
 """A check reads this much in about 0.1 ms. Larger arguments are watched only if no others are."""
 
 
-def with_argument_watch(
+def with_argument_watch[T](
     context: Context, step: StepCall, call: Callable[[], Coroutine[Any, Any, T]]
 ) -> Callable[[], Coroutine[Any, Any, T]]:
     """Wrap the call of a step's function, if that gets mutable plain data. `context` is that of the handler."""

@@ -500,7 +500,7 @@ def _signature_of_shape(_shape: object) -> list[_Signature]:
 def _signature_cached(function: Callable[..., Any]) -> _Signature:
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         parameters = MappingProxyType({})
     by_name = {Parameter.KEYWORD_ONLY, Parameter.POSITIONAL_OR_KEYWORD}
     wants_token = "token" in parameters and parameters["token"].kind in by_name

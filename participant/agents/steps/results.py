@@ -53,7 +53,7 @@ def encode_unannotated(value: Any, agent: str, label: str) -> bytes:
         try:
             tree = ENCODER.encode(_type_tree(value))
             schema = _schema_of_tree(tree)
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             raise refusal from None
         if b":" not in tree:  # it names no "module:class", so storing the type would not help
             raise

@@ -303,7 +303,7 @@ def _describe_annotation(annotation: object) -> types.Type:
     """Describe a field of a pydantic model. Parts that only pydantic can read, such as a URL, accept any value."""
     try:
         return described(annotation)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         origin = get_origin(annotation)
         arguments = get_args(annotation)
     if origin is Annotated:

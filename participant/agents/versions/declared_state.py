@@ -148,7 +148,7 @@ class _Describer:
         for name, field in cls.model_fields.items():
             try:
                 declared = self.type(described(field.annotation), depth)
-            except (TypeError, NameError):  # only pydantic can read it
+            except TypeError, NameError:  # only pydantic can read it
                 declared = FieldType()
             default = None if field.is_required() else _default(field.default, field.default_factory)
             fields[name] = replace(declared, default=default)

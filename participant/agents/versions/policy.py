@@ -186,7 +186,7 @@ class MessageVersions:
         for shape, in_rollout in self._others.get(key, {}).items():
             try:
                 problem = self._problem(key, body, shape, read_as)
-            except (ObjectCorrupt, msgspec.DecodeError, ValueError, RecursionError, IndexError):
+            except ObjectCorrupt, msgspec.DecodeError, ValueError, RecursionError, IndexError:
                 continue  # the message or the other worker's shape is malformed
             if problem:
                 found = Mismatch(problem, in_rollout)
@@ -277,7 +277,7 @@ class MessageVersions:
             return False
         try:
             return not unknown_protobuf_fields(shape_of(handled.schema), decode_value(message.body, message.type))
-        except (ObjectCorrupt, ValueError, RecursionError):
+        except ObjectCorrupt, ValueError, RecursionError:
             return False
 
     def _problem(self, key: MessageKey, body: bytes, other: Shape, read_as: MessageType | None) -> str:
@@ -375,6 +375,6 @@ def _ignored_fields(handled: MessageType, body: bytes) -> list[str] | None:
             ignored += (field.name for field in schema.unknown_fields(body, schema.decode(body)))
         else:
             schema.decode_json(text, ignored)
-    except (Exception, SystemExit):  # noqa: BLE001 - a message class's own validation may raise anything
+    except Exception, SystemExit:  # noqa: BLE001 - a message class's own validation may raise anything
         return None
     return ignored

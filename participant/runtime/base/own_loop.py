@@ -10,17 +10,15 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from protocol.errors import Refused
-
-Method = TypeVar("Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 _REMEDY: Final = "Use a Client with the same folder instead, or a BlockingClient in a thread"
 
 
 class _ThisThread(threading.local):
-    """Caches the process and thread id. On Python 3.11, asking asyncio for the running loop costs a system call."""
+    """Caches the process and thread id, since asking for the former costs a system call."""
 
     ids = 0, 0
 
@@ -64,7 +62,7 @@ class OwnLoop:
             raise Refused("other-loop", f"{operation} needs the event loop that has started the participant. {_REMEDY}")
 
 
-def on_own_loop(method: Method) -> Method:
+def on_own_loop[Method: Callable[..., Coroutine[Any, Any, Any]]](method: Method) -> Method:
     """Let a method of a participant be awaited on any loop of its process."""
 
     @functools.wraps(method)

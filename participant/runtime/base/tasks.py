@@ -11,7 +11,7 @@ import logging
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
+    from collections.abc import Callable, Coroutine
     from contextvars import Context
 
 
@@ -25,22 +25,6 @@ CANCELLATIONS_MAX: Final = 5
 
 Ten seconds in total let a handler clean up over the network.
 """
-
-
-async def keeping_cancellation(request: Awaitable[_T]) -> _T:
-    """Await a library's request, and raise a cancellation that it has swallowed.
-
-    On Python 3.11, ``asyncio.wait_for`` drops a cancellation that arrives as its operation finishes. A polling loop
-    would then keep running, and a shutdown would wait for it forever.
-    """
-    task = asyncio.current_task()
-    assert task is not None, "requests are made in tasks"
-    cancellations = task.cancelling()
-    try:
-        return await request
-    finally:
-        if task.cancelling() > cancellations:
-            raise asyncio.CancelledError
 
 
 class TaskSet:

@@ -255,6 +255,6 @@ _threads: Final = DaemonThreads(THREADS_MAX, "participant-store")
 os.register_at_fork(after_in_child=_threads.reset)
 
 
-async def in_thread(work: Callable[..., T], *args: Any) -> T:  # noqa: ANN401 - the work's own
+async def in_thread[T](work: Callable[..., T], *args: Any) -> T:  # noqa: ANN401 - the work's own
     """Run blocking work in a thread. If the caller is cancelled, it stops waiting, but the work continues."""
     return await asyncio.get_running_loop().run_in_executor(_threads, partial(work, *args))

@@ -607,7 +607,7 @@ class Recorder(Part):
             if self._tombstones.removed >= through[1]:
                 await self._put(self._turns, through[0])
                 return
-            puts = map(self._put, (self._turns, self._tombstones), through)
+            puts = map(self._put, (self._turns, self._tombstones), through, strict=False)
             for error in filter(None, await asyncio.gather(*puts, return_exceptions=True)):
                 raise error
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.replay.history import is_dormant
@@ -60,9 +60,7 @@ TRIES: Final = 20
 EFFECTS: Final = PartName.EFFECTS
 TURNS: Final = PartName.TURNS
 
-T = TypeVar("T")
 Logs: TypeAlias = Path | StoredRows
-L = TypeVar("L", bound=Logs)
 
 
 class _Records:
@@ -94,7 +92,7 @@ class _Records:
             end = first
 
 
-def participants_in(folder: L) -> list[L]:
+def participants_in[L: Logs](folder: L) -> list[L]:
     """List the participant folders under `folder`, or `folder` itself if it belongs to a participant.
 
     Raises:
@@ -384,7 +382,7 @@ def _newest_first(files: _Records | RowRecords, agent: str, before: int) -> Iter
         yield from reversed(rows)
 
 
-def _read(participant: Logs, part: PartName, read: Callable[[_Records | RowRecords], T]) -> T:
+def _read[T](participant: Logs, part: PartName, read: Callable[[_Records | RowRecords], T]) -> T:
     """Read a log that may be in use, retrying if its files change during the read."""
     if isinstance(participant, StoredRows):
         return read(RowRecords(participant, part))

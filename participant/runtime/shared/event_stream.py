@@ -55,7 +55,7 @@ class EventStream:
             self._listeners.remove(listener)
             self._buffered = listener
 
-    async def listen(self, *, kept: bool = True) -> AsyncGenerator[ParticipantEvent, None]:
+    async def listen(self, *, kept: bool = True) -> AsyncGenerator[ParticipantEvent]:
         """Yield events until `end`. With `kept`, start with the buffered events; otherwise leave them buffered."""
         listener = _Listener()
         if kept and self._buffered is not None:

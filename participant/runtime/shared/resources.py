@@ -246,7 +246,7 @@ def _identity_in_copy(store: ObjectStore) -> str | None:
         return None  # before the first participant registers, the ledger may not have taken its identity yet
     try:
         return str(msgspec.json.decode(copy.ledger)["state"].get("identity", ""))
-    except (msgspec.MsgspecError, LookupError, TypeError, AttributeError):
+    except msgspec.MsgspecError, LookupError, TypeError, AttributeError:
         return None
 
 

@@ -121,7 +121,7 @@ class Rules(NamedTuple):
             try:
                 line = re.sub(r"^(!?)\./", r"\1/", text).encode(errors="surrogateescape")
                 lines.append(_line(os.fsdecode(line)))  # as names come from the disk, in any locale
-            except (TypeError, ValueError, re.error):
+            except TypeError, ValueError, re.error:
                 raise ConfigError(
                     "ignore", f"{text!r} is not a valid .gitignore line, such as 'build/' or '!.env'"
                 ) from None

@@ -188,7 +188,7 @@ class Heartbeat:
 def _stamp(folder: Path) -> None:
     try:
         os.setxattr(folder, _HEARTBEAT_ATTRIBUTE, time.time_ns().to_bytes(8))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         with suppress(OSError):
             os.utime(_sidecar_path(folder))
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import itertools
 import re
-import sys
 import threading
 from collections import Counter
+from compression import zstd
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
@@ -26,11 +26,6 @@ from protocol.epochs.manifest import EditedPath, FileChange, Replaced
 from protocol.epochs.shelves import listed
 from protocol.errors import ObjectCorrupt
 from protocol.limits import DECOMPRESSED_BYTES_MAX, KIB, SHARED_BLOBS_MAX
-
-if sys.version_info < (3, 14):
-    from backports import zstd
-else:
-    from compression import zstd
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator

@@ -31,7 +31,7 @@ def read_tracked(folder: int, known: Tracked) -> Tracked:
         if version == known.index_version:
             return known
         names = _index_files(folder, repository)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return Tracked()
     paths = set()
     for name in names:

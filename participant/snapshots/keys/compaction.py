@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from participant.snapshots.scratch import NewScratch
     from protocol.epochs.key_runs import Row
 
-Steps: TypeAlias = "Generator[Block | None, bytes | None, None]"
+Steps: TypeAlias = "Generator[Block | None, bytes | None]"
 
 _GROWTH: Final = 3
 """A run is merged when the newer ones have this many times its rows, so each row is rewritten O(log n) times."""

@@ -77,7 +77,7 @@ class KeyLoader:
         blocks = [list(map(self._block, stored.blocks)) for stored in stored_runs]
         self._reader.expect(ref for stored in stored_runs for ref in stored.index)
         load_run = self._copy if self._share.is_all_of(self._snapshot) else self._filter
-        return KeyTable(map(load_run, stored_runs, blocks))
+        return KeyTable(map(load_run, stored_runs, blocks, strict=False))
 
     def _block(self, ref: ChunkRef) -> Block:
         return Block(ref.bytes, self._reader.read(ref) if is_small(ref.bytes, self._limits) else None, ref)

@@ -39,7 +39,7 @@ class SavedKeys:
         runs = (segment.data.run if isinstance(segment.data, Batch) else segment.data for segment in self._segments)
         return [block for run in runs if run is not None for block in run.blocks]
 
-    def write(self, writer: ChunkWriter, damaged: set[str], *, full: bool = False) -> Generator[None, None, None]:
+    def write(self, writer: ChunkWriter, damaged: set[str], *, full: bool = False) -> Generator[None]:
         """Write what is new, or is in one of the `damaged` packs. Yields after each small step.
 
         With `full`, write everything. The writer must then have all `blocks` already.

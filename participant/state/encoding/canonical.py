@@ -94,8 +94,8 @@ def _defaults(cls: Any) -> dict[str, tuple[Any, Any]]:  # noqa: ANN401 - a recor
     declared_fields = msgspec.structs.fields(cls) if issubclass(cls, msgspec.Struct) else dataclasses.fields(cls)
     return {
         field.name: (
-            _ABSENT if any(field.default is sentinel for sentinel in no_default) else field.default,
-            None if any(field.default_factory is sentinel for sentinel in no_default) else field.default_factory,
+            _ABSENT if any(field.default is unset for unset in no_default) else field.default,
+            None if any(field.default_factory is unset for unset in no_default) else field.default_factory,
         )
         for field in declared_fields
     }

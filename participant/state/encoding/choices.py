@@ -230,7 +230,7 @@ def unchanged(value: Any) -> Any:
 
 
 def _changed(value: Any, parts: list[Any]) -> Any:
-    return value if all(map(is_, value, parts)) else parts
+    return value if all(map(is_, value, parts, strict=False)) else parts
 
 
 def _decodes_to(read: Make, plain: Any, value: Any) -> bool:

@@ -90,7 +90,7 @@ def model_in(cls: Any, plain: Any) -> Any:  # noqa: ANN401 - a model's class, wh
         return _rebuild(cls, plain)
     try:
         return _rebuild(cls, plain)
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return _validate_legacy(cls, plain)
 
 
@@ -157,7 +157,7 @@ def _rebuild(cls: Any, plain: dict[str, Any]) -> Any:  # noqa: ANN401 - a model'
         elif name in plain and codec is not None:
             try:
                 values[name] = codec.from_plain(plain[name])
-            except (ValueError, TypeError, AttributeError):
+            except ValueError, TypeError, AttributeError:
                 to_validate.append(name)  # written by an older release or a migration
         elif not (field := cls.model_fields[name]).is_required():
             values[name] = field.get_default(call_default_factory=True)

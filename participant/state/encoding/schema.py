@@ -754,7 +754,7 @@ def _leaf_type(info: msgspec.inspect.Type) -> Any:  # noqa: ANN401 - a type form
     return LEAVES.get(type(info), Any)
 
 
-def check_size(value: _T, size: int, agent: str, path: str) -> _T:
+def check_size[T](value: _T, size: int, agent: str, path: str) -> _T:
     """Return `value` if its encoded `size` is within the limit that a restore accepts.
 
     Raises:

@@ -77,7 +77,7 @@ def split_items(data: bytes, *, is_map: bool) -> list[bytes]:
         return list(map(bytes, _raws(data)))
     count, header = size_of(data)
     parts = list(map(bytes, _raws(container_header(2 * count, is_map=False) + data[header:])))
-    return list(map(add, parts[::2], parts[1::2]))
+    return list(map(add, parts[::2], parts[1::2], strict=False))
 
 
 def into_blocks(items: Sequence[bytes], *, is_map: bool) -> Iterator[bytes]:

@@ -42,7 +42,7 @@ def edits_between(before: Blocks, after: Blocks, *, is_map: bool) -> list[Edit]:
             continue
         ours = after[at : at + _COMPARED_BLOCKS]
         theirs = before[position : position + _COMPARED_BLOCKS]
-        same = max(1, next(compress(count(), map(is_not, ours, theirs)), min(len(ours), len(theirs))))
+        same = max(1, next(compress(count(), map(is_not, ours, theirs, strict=False)), min(len(ours), len(theirs))))
         at = at + same
         old = position + same
         replaced[position:old] = bytes(same)

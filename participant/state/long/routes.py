@@ -107,7 +107,7 @@ def _part_schema(info: shape.Type, container: type) -> Schema | None:
     try:
         schema = _schema_of(declared_type(info))
         same = schema.info == info
-    except (TypeError, RecursionError):  # a type that contains itself cannot be compared
+    except TypeError, RecursionError:  # a type that contains itself cannot be compared
         return None
     return schema if same else None
 

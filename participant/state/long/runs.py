@@ -180,7 +180,7 @@ class Runs:
             data = encode(dict(zip(items[new], values[new], strict=True)) if is_map else items[new])
             before = [block for run in old[replaced] for block in run.blocks]
             runs += _into_runs(_blocks_of(data, before, is_map=is_map))
-        if len(runs) == len(self._runs) and all(map(is_, runs, self._runs)):
+        if len(runs) == len(self._runs) and all(map(is_, runs, self._runs, strict=False)):
             return self
         blocks = Blocks(chain.from_iterable(run.blocks for run in runs))
         blocks.counts = b"".join([run.blocks.counts for run in runs])

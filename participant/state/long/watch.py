@@ -32,7 +32,7 @@ _PIECES_MAX: Final = 64
 
 def same_objects(one: Sequence[object], other: Sequence[object]) -> bool:
     """Whether two sequences hold identical objects. ``==`` would equate True with 1."""
-    return len(one) == len(other) and all(map(is_, one, other))
+    return len(one) == len(other) and all(map(is_, one, other, strict=False))
 
 
 class Watch:
@@ -110,7 +110,7 @@ def _digest(array: object) -> int:
     """Hash an array's elements, or evenly spaced samples of a large array."""
     try:
         elements = arrays.parts(array)[1]
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return 0
     stride = max(_PIECE_BYTES, len(elements) // _PIECES_MAX)
     return hash(tuple(crc32(elements[at : at + _PIECE_BYTES]) for at in range(0, len(elements), stride)))

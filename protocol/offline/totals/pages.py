@@ -98,7 +98,7 @@ def read_shares(store: ObjectStore, epoch: int, query: SharesQuery, *, sealed: s
     """
     try:
         page = _page(store, StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False), query)
-    except (ObjectMissing, ObjectCorrupt):
+    except ObjectMissing, ObjectCorrupt:
         if is_removed(store, epoch):
             raise epoch_gone(epoch) from None
         raise

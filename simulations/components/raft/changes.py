@@ -75,7 +75,7 @@ class ChangingWorld(World):
                 membership.remove(name)
         except Refused as refusal:
             return refusal.code
-        except (ProcessDied, JournalPoisoned):
+        except ProcessDied, JournalPoisoned:
             self.crash(leader, power=True)
             return "died"
         return ""

@@ -123,7 +123,7 @@ class Writer:
         self._last_committed, self._part, self._values = epoch, part._replace(table=Table()), list(part.values)
 
 
-def _run_to_completion(steps: Generator[None, None, _T]) -> _T:
+def _run_to_completion[T](steps: Generator[None, None, _T]) -> _T:
     try:
         while True:
             next(steps)

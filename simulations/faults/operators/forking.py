@@ -88,7 +88,7 @@ def take_fork(cluster: SimulatedCluster) -> Forked | None:
     before = _fingerprint(cluster)
     try:
         report = make_fork(source, epoch, cluster.keys, target, FORK_NAME, keys, identity=identity)
-    except (ObjectCorrupt, ObjectMissing):
+    except ObjectCorrupt, ObjectMissing:
         if cluster.store.spoiled.originals:
             return None  # the epoch is damaged, so there is no fork
         raise

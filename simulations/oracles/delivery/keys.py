@@ -103,6 +103,6 @@ def _only_copy_is_damaged(cluster: SimulatedCluster, block: ChunkRef) -> bool:
         return False
     try:
         ChunkReader(cluster.store.now).read(block)
-    except (ObjectCorrupt, ObjectMissing):
+    except ObjectCorrupt, ObjectMissing:
         return True
     return False  # the damage is elsewhere in the pack, so the host must salvage this block

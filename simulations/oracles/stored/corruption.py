@@ -160,7 +160,7 @@ def _check_not_silent(cluster: SimulatedCluster, epoch: int) -> None:
         if reader.manifest != read_manifest(cluster.store.as_written, epoch):
             return  # only its signature shows the damage, and a restore checks that first
         check_channel_states(cluster.truth, reader, cluster.workload.forms)
-    except (StoreError, SnapshotError):
+    except StoreError, SnapshotError:
         return
     except Violation as violation:
         raise Violation("I16", f"wrong bytes are read as if they were right: {violation.text}") from violation

@@ -397,7 +397,7 @@ class _Tools:
             state = rebuild_ledger(
                 self._store, self._keys, cluster.name, surviving_ledgers, _quiet, at=cluster.wall("")
             ).ledger.state
-        except (ObjectCorrupt, ObjectMissing):
+        except ObjectCorrupt, ObjectMissing:
             if wanted:
                 raise
             return

@@ -97,5 +97,5 @@ def _output(*command: str) -> str:
     """What a command prints; nothing if it fails."""
     try:
         return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True, env=environment())  # noqa: S603 - the user's own programs
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""

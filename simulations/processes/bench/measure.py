@@ -182,7 +182,7 @@ def peer_comparison_rows(
     ] or [row_alone(benchmark, case, unit, figures[ours])]
 
 
-async def round_robin(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
+async def round_robin[T](measures: Mapping[str, Callable[[], Awaitable[T]]], cycles: int) -> dict[str, list[T]]:
     """Run each measurement once per cycle, rotating the order between cycles."""
     results: dict[str, list[T]] = {name: [] for name in measures}
     order = list(measures)
@@ -193,7 +193,7 @@ async def round_robin(measures: Mapping[str, Callable[[], Awaitable[T]]], cycles
     return results
 
 
-async def interleave(
+async def interleave[T](
     measured: Callable[[], Awaitable[T]], reference: Callable[[], Awaitable[T]], cycles: int
 ) -> list[tuple[T, T]]:
     """Run both alternately, swapping their order each cycle, after one warm-up cycle."""

@@ -242,7 +242,7 @@ class _Nemesis:
         """Wait for a charge and return the cashier's participant; another one if nothing is charged now."""
         try:
             await asyncio.wait_for(self._outside.wait_charge(), CHARGE_SECONDS)
-        except (TimeoutError, ClusterFailed):
+        except TimeoutError, ClusterFailed:
             return otherwise
         return self._supervisor.participants[1 % len(self._supervisor.participants)]
 

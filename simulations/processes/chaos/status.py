@@ -40,5 +40,5 @@ async def _status(http: str, token: str) -> dict[str, Any]:
                 return {}
             document: dict[str, Any] = await response.json()
             return document
-    except (TimeoutError, aiohttp.ClientError, OSError):
+    except TimeoutError, aiohttp.ClientError, OSError:
         return {}

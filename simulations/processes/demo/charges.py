@@ -80,7 +80,7 @@ async def start_bank(folder: Path, host: str = "127.0.0.1") -> BankProcess:
     try:
         line = await asyncio.wait_for(child.read_line(), START_SECONDS)
         url = str(json.loads(line)["url"])
-    except (TimeoutError, ValueError, KeyError):
+    except TimeoutError, ValueError, KeyError:
         await child.stop()
         raise ClusterFailed(f"the bank did not start; the end of {child.log}:\n{child.last_lines()}") from None
     return BankProcess(child, url, ledger)

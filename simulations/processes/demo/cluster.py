@@ -280,7 +280,7 @@ class LocalCluster:
                 if response.status != 200:
                     return ""
                 return str((await response.json()).get("leader") or "")
-        except (TimeoutError, aiohttp.ClientError, OSError):
+        except TimeoutError, aiohttp.ClientError, OSError:
             return ""
 
     async def work_for(self, seconds: float) -> None:

@@ -173,7 +173,7 @@ class Seller(OrderTaker):
         except NotDone:
             services.audit.told_not_done(order)
             raise
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             if not services.plan.catches:
                 raise
             return

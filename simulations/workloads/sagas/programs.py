@@ -101,7 +101,7 @@ async def _fly_in_background(ctx: WorkflowContext, plan: Plan) -> set[str]:
     async def fly() -> None:
         try:
             await _book_flight(ctx, plan)
-        except (ConnectionError, Rejected):
+        except ConnectionError, Rejected:
             news.put_nowait("failed")
             raise
         news.put_nowait("booked")

@@ -102,7 +102,7 @@ async def _trigger(cluster):
     try:
         async with cluster._session.post(f"http://{leader.http}/v1/epochs", json={"reason": "test"}) as response:
             await response.read()
-    except (aiohttp.ClientError, OSError, TimeoutError):
+    except aiohttp.ClientError, OSError, TimeoutError:
         return
 
 

@@ -72,7 +72,7 @@ async def _never_answers_as_leader(cluster, sleeper, newest):
     while loop.time() < limit:
         try:
             status, document, as_leader = await cluster.status_of(sleeper, "?fresh=1")
-        except (aiohttp.ClientError, TimeoutError, OSError):
+        except aiohttp.ClientError, TimeoutError, OSError:
             continue
         if status != 200:
             continue

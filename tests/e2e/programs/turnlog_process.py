@@ -48,7 +48,7 @@ async def main(folder: Path, session: int) -> None:
             world.run("worker/a")
         try:
             logger.flush()
-        except (StoreError, FencedError):
+        except StoreError, FencedError:
             # The log has failed between two turns of the loop; who listens is told by the next.
             await asyncio.wait_for(ended.wait(), 20)
             break

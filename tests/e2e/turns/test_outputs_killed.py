@@ -95,7 +95,7 @@ class Shop:
         async def taken() -> bool:
             try:
                 status, document, _ = await self.made.call("POST", f"/v1/agents/{agent}/messages", order)
-            except (aiohttp.ClientError, TimeoutError):
+            except aiohttp.ClientError, TimeoutError:
                 return False
             assert status in {200, 201, 404, 409, 429, 503, 504}, document
             return status in {200, 201}

@@ -31,7 +31,7 @@ class Customer(BaseModel):
 
     id: int
     address: Address
-    referrer: "Customer | None" = None
+    referrer: Customer | None = None
 
 
 class Cat(BaseModel):
@@ -124,7 +124,7 @@ class Status:
     card: Card | None = None
     mark: Literal["x"] | None = None
     nothing: None = None
-    parts: "list[Status]" = field(default_factory=list)
+    parts: list[Status] = field(default_factory=list)
 
 
 @dataclass

@@ -40,7 +40,7 @@ def _running(command, folder, connect, end_with):
             try:
                 connect().close()
                 break
-            except (psycopg.OperationalError, pymysql.OperationalError):
+            except psycopg.OperationalError, pymysql.OperationalError:
                 assert process.poll() is None, log.read_text()
                 time.sleep(0.05)
         yield connect

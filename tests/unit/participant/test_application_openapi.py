@@ -8,7 +8,7 @@ import uuid
 from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import msgspec
 import pydantic
@@ -23,7 +23,6 @@ from participant.state.encoding.to_json import to_json
 
 jsonschema = pytest.importorskip("jsonschema")
 
-T = TypeVar("T")
 NULL = {"type": "null"}
 
 
@@ -43,13 +42,13 @@ class Voucher:
 
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T]
 
 
 @dataclass
 class Tree:
-    children: "list[Tree | Voucher]" = field(default_factory=list)
+    children: list[Tree | Voucher] = field(default_factory=list)
 
 
 class Point(NamedTuple):
@@ -73,7 +72,7 @@ class Address(pydantic.BaseModel):
 
 class Customer(pydantic.BaseModel):
     address: Address
-    referrer: "Customer | None" = None
+    referrer: Customer | None = None
 
 
 def document_of(app):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from coordinator.cli.arguments.settings import Session
 
-Command = TypeVar("Command", bound="Callable[..., None]")
 
 _PAST: Final = {"accept": "accepted the new code for", "end": "ended"}
 _CONSEQUENCES: Final = {
@@ -41,7 +40,7 @@ _kind = click.option("--kind", default="", help="All agents of this kind.")
 _cause = click.option("--cause", type=click.Choice(CAUSES), help="Only turns with this cause.")
 
 
-def _decision_options(command: Command) -> Command:
+def _decision_options[Command: Callable[..., None]](command: Command) -> Command:
     options = (
         _agents,
         _kind,

@@ -203,7 +203,7 @@ def _ledger_copy(session: Session, store: ObjectStore, manifest: Manifest) -> Le
 
     try:
         return newest_ledger(manifest.cluster, [], read_copy(store, session.keys))
-    except (SnapshotError, ValueError):
+    except SnapshotError, ValueError:
         return None
 
 

@@ -256,7 +256,7 @@ def _by_the_cluster(session: Session) -> Iterator[Check]:
 def _reason(answer: bytes) -> str:
     try:
         document = json.loads(answer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return safe(answer[:200].decode("utf-8", "replace").strip())
     reasons = field(document, "reasons")
     if isinstance(reasons, list):

@@ -81,7 +81,7 @@ def parsed(lines: Iterable[bytes]) -> Iterator[dict[str, Any]]:
         elif not line.strip() and data:
             try:
                 event = json.loads(data)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 raise Failure(Exit.FAILED, "the coordinator sent an invalid event: it is not JSON") from None
             data = b""
             if isinstance(event, dict):

@@ -77,5 +77,5 @@ def _identity(url: str, cluster: str) -> str:
     name = cluster_name(cluster)
     try:
         return ensure_format(connect(url, name, writable=False), name, create=False)
-    except (ConfigError, StoreError):
+    except ConfigError, StoreError:
         return ""

@@ -44,7 +44,7 @@ def _revert(form: Form, before: Form, after: Form) -> Form:
         return {key: item for key, item in items if item is not _ABSENT}
     if type(form) is type(before) is type(after) is list:
         if len(form) == len(before) == len(after):
-            return list(map(_revert, form, before, after))
+            return list(map(_revert, form, before, after, strict=False))
         if form[: len(after)] == after:
             return before + form[len(after) :]
     return form

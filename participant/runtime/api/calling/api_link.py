@@ -413,7 +413,7 @@ class ApiLink:
             error = msgspec.json.decode(answer)["error"]
             code = str(error["code"])
             reason = str(error["message"])
-        except (msgspec.DecodeError, KeyError, TypeError):
+        except msgspec.DecodeError, KeyError, TypeError:
             error = {}
             code = f"http-{status}"
             reason = f"the response of {name} (HTTP status {status}) is not from a Cleancut coordinator"
@@ -472,7 +472,7 @@ class ApiLink:
 
     async def _own_session(
         self, key: tuple[int, asyncio.AbstractEventLoop], entrance: Endpoints
-    ) -> AsyncGenerator[aiohttp.ClientSession, None]:
+    ) -> AsyncGenerator[aiohttp.ClientSession]:
         """Own a session. ``asyncio.run`` closes open generators, so a short-lived event loop leaks no sockets."""
         import aiohttp
 

@@ -94,7 +94,7 @@ class FolderConnector(aiohttp.BaseConnector):
     async def _create_connection(self, *_: object, **__: object) -> Any:
         try:
             connected = self._connect_socket()
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             raise NoProgram("is not running") from None
         except OSError as error:
             raise NoProgram(f"does not accept connections: {describe(error)}") from None

@@ -129,7 +129,7 @@ class HostFinder:
     async def _get_list(self, agent: str) -> None:
         try:
             hosts, plain = await self._fetch()
-        except (Refused, Overloaded):
+        except Refused, Overloaded:
             self._list_failed = True  # the request itself says what is wrong with the coordinators
             return
         if hosts.authority and hosts.authority != self._authority:

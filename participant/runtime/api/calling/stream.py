@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Generic, TypeVar, cast
 
 from participant.agents.calls.answer_types import as_defined_now, schema_of
 from participant.agents.calls.answers import value_of
@@ -17,13 +17,8 @@ from protocol.calls import Answer
 from protocol.errors import LocalProtocolError, UndecodableMessage
 from protocol.streams import ITEM, MISSED, RESTARTED, parse_event_id
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # The default keeps a bare ``Stream`` valid in strict mode. Python's own TypeVar takes one only from 3.13.
-    Reply_co = typing_extensions.TypeVar("Reply_co", covariant=True, default=Any)
-else:
-    Reply_co = TypeVar("Reply_co", covariant=True)
+# The default keeps a bare ``Stream`` valid in strict mode.
+Reply_co = TypeVar("Reply_co", covariant=True, default=Any)
 
 log = logging.getLogger("cleancut.participant")
 
@@ -88,7 +83,7 @@ class Stream(Generic[Reply_co]):
         self._call = lambda on_accepted: run(lambda: call(on_accepted))
         return self
 
-    async def __aiter__(self) -> AsyncGenerator[Any, None]:
+    async def __aiter__(self) -> AsyncGenerator[Any]:
         if self._begun:
             raise LocalProtocolError(
                 f"the stream of {self._agent} was read before, and a second loop would send its message again: to "

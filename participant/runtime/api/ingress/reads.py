@@ -408,7 +408,7 @@ class Reads(Part):
         if answer is not None and self._turn_log is not None and self._turn_log.lacks_commit_of(agent):
             try:
                 await self._turn_log.wait_for_commit_of(agent)
-            except (StoreError, FencedError):
+            except StoreError, FencedError:
                 return None  # the participant ends with this error, and the next host is asked
         return answer
 

@@ -131,7 +131,7 @@ def _handlers_type(cls: type[Agent], name: str) -> Any:  # noqa: ANN401 - a type
     handlers = [entry.function for entry in cls.__cleancut_handlers__.values()]
     try:
         return type_named(name, map(returned_by, handlers), {handler.__module__: 0 for handler in handlers})
-    except (KeyError, TypeError):  # TypeError: a class of that name takes no arguments
+    except KeyError, TypeError:  # TypeError: a class of that name takes no arguments
         return None
 
 
@@ -153,5 +153,5 @@ def _search_modules(name: str, _module_count: int) -> Any:  # noqa: ANN401 - a t
     unambiguous = [classes.pop() for classes in by_name.values() if len(classes) == 1]
     try:
         return type_named(name, unambiguous, ())
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return None

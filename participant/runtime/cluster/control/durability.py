@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("cleancut.participant.control")
 
 T = TypeVar("T")
-Method = TypeVar("Method", bound="Callable[..., Any]")
 
 AGAIN_SECONDS: Final = 0.1
 """Pause before a coordinator that has just started is asked again."""
@@ -104,7 +103,7 @@ class DurabilityRestart:
         return await work()
 
 
-def retry_after_restart(method: Method) -> Method:
+def retry_after_restart[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a `Participant` method so that it survives a durability restart or a worker's rejoin."""
 
     @functools.wraps(method)

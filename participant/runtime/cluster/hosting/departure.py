@@ -127,7 +127,7 @@ class Departure:
         until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
         if self._drain is not None:
             # A signal during a long `leave` must stop new steps, or the end of the process would interrupt one.
-            self._drain.until = Deadlines(*map(min, self._drain.until, until))
+            self._drain.until = Deadlines(*map(min, self._drain.until, until, strict=False))
         step_drain = Drain(None, until, self._scheduler.calls.callees)
         try:
             async with asyncio.timeout(seconds), self._one_caller:

@@ -58,7 +58,7 @@ _ASK_AGAIN_NS: Final = 2 * 10**9
 _T = TypeVar("_T")
 
 
-async def _read(work: Callable[..., _T], *arguments: object) -> _T:
+async def _read[T](work: Callable[..., _T], *arguments: object) -> _T:
     async with asyncio.timeout(STORE_SECONDS_MAX):
         return await in_thread(work, *arguments)
 

@@ -294,7 +294,7 @@ class Permit:
         abandoned = False
         try:
             return await work()
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             abandoned = True
             raise
         finally:

@@ -90,7 +90,7 @@ class Mailboxes:
             elif host.on_arrival is not None:
                 host.on_arrival()  # a running workflow may be waiting for this message
         if signal_counts and self._blocker.running:
-            added_bytes -= sum(map(self._calls.take, signal_counts, signal_counts.values()))
+            added_bytes -= sum(map(self._calls.take, signal_counts, signal_counts.values(), strict=False))
         self._queue.mailbox_bytes += added_bytes
         self._listener.wake()
 

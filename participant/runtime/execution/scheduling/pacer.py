@@ -76,7 +76,7 @@ class Pacer:
             return
         try:
             self._remote[header.source] = self._core.clock.now() + _EXPIRY_NS, _decode_loads(body)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return
         self._start()
 

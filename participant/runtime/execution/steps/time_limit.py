@@ -95,7 +95,7 @@ class TimeLimit:
             self.set_timer(task)
         try:
             return await call
-        except (asyncio.CancelledError, TimeoutError):
+        except asyncio.CancelledError, TimeoutError:
             if not self._expired or task.cancelling() > cancelling + 1:
                 raise
         finally:

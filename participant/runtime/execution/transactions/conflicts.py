@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import random
 import time
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-T = TypeVar("T")
 
 _POSTGRESQL_CONFLICTS: Final = frozenset({"40001", "40P01"})
 """``serialization_failure`` and ``deadlock_detected``."""
@@ -36,7 +35,7 @@ def is_conflict(error: BaseException) -> bool:
     return False
 
 
-async def repeat_conflicts(attempt: Callable[[], Awaitable[T]], sleep: Callable[[float], Awaitable[None]]) -> T:
+async def repeat_conflicts[T](attempt: Callable[[], Awaitable[T]], sleep: Callable[[float], Awaitable[None]]) -> T:
     """Call `attempt` until it ends without a conflict."""
     deadline = time.monotonic() + _REPEAT_SECONDS_MAX
     pause = _FIRST_PAUSE_SECONDS

@@ -111,7 +111,7 @@ async def resolved(value: Any) -> Any:  # noqa: ANN401 - a result, or an awaitab
     return await value if inspect.iscoroutine(value) else value
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that uses only a blocking database."""
     try:
         work.send(None)

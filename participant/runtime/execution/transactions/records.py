@@ -182,7 +182,7 @@ class StepRecords:
         return await self.database.from_loop(partial(_run, self.database, work, role))
 
 
-async def _run(database: Database, work: Callable[[Transaction], Awaitable[T]], role: str | None = None) -> T:
+async def _run[T](database: Database, work: Callable[[Transaction], Awaitable[T]], role: str | None = None) -> T:
     """Run a transaction without any of the application's code."""
 
     async def attempt() -> T:

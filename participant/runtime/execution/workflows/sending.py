@@ -223,7 +223,7 @@ class Sender:
         await self._guard.before_new("send a message or an output")
         try:
             await self._exchanges.calls.replacements.before_sends(self._context)
-        except (Parking, StrictError):
+        except Parking, StrictError:
             # The handler does not get this error, and may be waiting for a response to the send.
             if (handler := self._run.handler_task()) is not None:
                 handler.cancel()

@@ -85,5 +85,5 @@ def seconds_queued(thread: int) -> float:
     try:
         with open(f"/proc/self/task/{thread}/schedstat", "rb", buffering=0) as file:
             return int(file.read(256).split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0

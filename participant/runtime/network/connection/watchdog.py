@@ -71,7 +71,7 @@ def processor_use(pid: int) -> tuple[float, bool]:
                 fields = file.read().rpartition(b")")[2].split()
             runnable |= fields[0] == b"R"
             ticks += int(fields[11]) + int(fields[12])  # user and system time
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0.0, False
     return ticks / os.sysconf("SC_CLK_TCK"), runnable
 
@@ -96,7 +96,7 @@ def notify(url: str, report: Report) -> None:
             connection.getresponse().read()
         finally:
             connection.close()
-    except (OSError, ValueError, http.client.HTTPException):
+    except OSError, ValueError, http.client.HTTPException:
         return  # It is asked again in a moment. The participant itself logs coordinators that it cannot reach.
 
 

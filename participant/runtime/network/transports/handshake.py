@@ -72,7 +72,7 @@ def target_of(hello: bytes) -> str:
     """Return the unauthenticated target of a hello, or "" if it cannot be decoded."""
     try:
         return _hello.decode(hello).target
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return ""
 
 

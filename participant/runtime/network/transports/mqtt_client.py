@@ -39,7 +39,7 @@ class MqttClient(aiomqtt.Client):
     async def __aenter__(self) -> Self:
         try:
             return await super().__aenter__()
-        except (aiomqtt.MqttError, asyncio.CancelledError):
+        except aiomqtt.MqttError, asyncio.CancelledError:
             # aiomqtt leaves the socket open after a CONNACK timeout, and keeps it alive if the CONNACK arrives late.
             self._client.on_disconnect = None  # aiomqtt's callback raises after a cancellation.
             self._client.disconnect()

@@ -45,7 +45,7 @@ async def own_address(coordinators: Sequence[str], family: int = socket.AF_UNSPE
         try:
             async with asyncio.timeout(LOOKUP_SECONDS):
                 source = await in_thread(_source_towards, host, family)
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             unknown.append(host)
             continue
         if not is_loopback(source):

@@ -163,7 +163,7 @@ class SealedTransport:
         start = end + _NONCE_BYTES
         try:
             opened = self._keys.arriving[head[_NAMES_AT:]].decrypt(frame[end:start], frame[start:], head)
-        except (KeyError, InvalidTag, ValueError):
+        except KeyError, InvalidTag, ValueError:
             self._refused += 1
             if self._refused.bit_count() == 1:
                 log.info("frames dropped because no peer's key decrypts them: %d", self._refused)

@@ -107,7 +107,7 @@ def read_redirect(path: Path) -> LogRedirect | None:
     """Read a folder's redirect to a log in a database, or return None if it has none."""
     try:
         return msgspec.json.decode(read_small(path / OWNER_NAME), type=LogRedirect)
-    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+    except OSError, ValueError, RecursionError, msgspec.MsgspecError:
         return None
 
 
@@ -115,7 +115,7 @@ def refuse_newer_format(path: Path) -> None:
     """Raise `ConfigError` if a later version of Cleancut has written a participant's folder."""
     try:
         data_format = int(json.loads(read_small(path / OWNER_NAME))["format"])
-    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError:
         return
     if data_format > DATA_FORMAT:
         raise ConfigError("local", too_new(path, data_format))

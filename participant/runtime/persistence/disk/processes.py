@@ -39,7 +39,7 @@ class FolderProcesses:
         if data is not None:
             try:
                 self._known = msgspec.json.decode(data, type=list[str])
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except msgspec.MsgspecError, UnicodeDecodeError:
                 self._known = None
         self.add(self._boot_id)
 

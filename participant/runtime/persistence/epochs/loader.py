@@ -413,7 +413,7 @@ class EpochLoader:
         for record in samples(chain(filed.samples(), asleep.values())):
             try:
                 (saved,) = await self._retried(partial(_read_batch, [[("", record)]], 0, reader))
-            except (ObjectCorrupt, ObjectMissing):
+            except ObjectCorrupt, ObjectMissing:
                 self.damaged.append(record.id)
                 continue
             host = waking(self._on_demand(record), record)
@@ -639,7 +639,7 @@ class EpochLoader:
         while True:
             try:
                 return cast("T", await self._run(work))
-            except (ObjectCorrupt, ObjectMissing):
+            except ObjectCorrupt, ObjectMissing:
                 raise
             except StoreError:
                 if self._clock.now() >= give_up:

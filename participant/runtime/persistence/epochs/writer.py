@@ -332,7 +332,7 @@ class EpochWriter(Part):
     def _note(self, part: _Part, phase: str) -> None:
         part.timings[phase] = self._clock.now() - part.began
 
-    async def _encode(self, part: _Part, slices: Generator[Pack | Fetch | None, None, None]) -> None:
+    async def _encode(self, part: _Part, slices: Generator[Pack | Fetch | None]) -> None:
         """Run slices, each for `CAPTURE_SLICE_NS` of real time. Meanwhile threads write finished packs.
 
         The caller holds `_encoding`.

@@ -9,7 +9,6 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
-from participant.runtime.base.tasks import keeping_cancellation
 from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError, Unreachable, printable
 from protocol.system.descriptors import keep_from_children
@@ -198,7 +197,7 @@ class RedisClient:
         from redis import exceptions as errors
 
         try:
-            return await keeping_cancellation(operation)
+            return await operation
         except Unreachable:
             raise
         except (errors.RedisError, OSError) as error:

@@ -136,7 +136,7 @@ class SeenCounters:
             return {}
         try:
             return msgspec.json.decode(read_small(self._file), type=dict[str, dict[str, int]]).get(key, {})
-        except (OSError, ValueError, msgspec.MsgspecError):
+        except OSError, ValueError, msgspec.MsgspecError:
             return {}  # the first start, or the power failed
 
     def _write(self, key: str) -> None:

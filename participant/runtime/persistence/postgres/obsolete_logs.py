@@ -56,7 +56,7 @@ def delete_obsolete(database: Database, horizon: int, ancestry: Ancestry) -> Non
     for name, note in database.run(_NOTES):
         try:
             left = msgspec.json.decode(note, type=ShutdownMarker)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             continue
         if left.is_obsolete(horizon, ancestry):
             database.run(_DELETE, gone=name, note=note, incarnation=left.incarnation, session=left.session)

@@ -125,5 +125,5 @@ class Hmnr(Uncoordinated):
                 taken &= ~(1 << who)
             if theirs >= mine:
                 taken |= piggyback.taken & 1 << who
-        counts = tuple(map(max, counts, piggyback.checkpoints))
+        counts = tuple(map(max, counts, piggyback.checkpoints, strict=False))
         self._known = Knowledge(clock, counts, taken & self._others, greater & self._others)

@@ -11,11 +11,8 @@ import statistics
 import sys
 import time
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from .orders import say
-
-Handle = TypeVar("Handle")
 
 STEPS = 5
 CREATE = "CREATE TABLE IF NOT EXISTS bookings (name TEXT PRIMARY KEY)"
@@ -29,7 +26,9 @@ def report_waiting(name: str) -> None:
     _waiting[name].set()
 
 
-async def serve(start: Callable[[str], Awaitable[Handle]], approve: Callable[[str, Handle], Awaitable[str]]) -> None:
+async def serve[Handle](
+    start: Callable[[str], Awaitable[Handle]], approve: Callable[[str, Handle], Awaitable[str]]
+) -> None:
     """Run the requested measurements. `approve` returns the workflow's result, which must be its name."""
 
     async def run_round(width: int) -> float:
@@ -39,7 +38,7 @@ async def serve(start: Callable[[str], Awaitable[Handle]], approve: Callable[[st
         handles = await asyncio.gather(*map(start, names))
         for name in names:
             await _waiting[name].wait()
-        if await asyncio.gather(*map(approve, names, handles)) != names:
+        if await asyncio.gather(*map(approve, names, handles, strict=False)) != names:
             raise RuntimeError("a workflow has returned a wrong result")
         _waiting.clear()
         return time.perf_counter() - began

@@ -41,7 +41,7 @@ class Orders(LogSource):
         self.keys: list[int] = []
         self.grown = asyncio.Event()
 
-    async def connect(self, host: object) -> "Orders":
+    async def connect(self, host: object) -> Orders:
         return self
 
     async def splits(self) -> dict[str, Split]:

@@ -144,9 +144,9 @@ class _Scenario:
             await self._recorder.record("direct", FINAL, agent, client.call(agent, Look(), timeout=_END_SECONDS))
 
 
-async def _insist(request: Callable[[], Awaitable[_T]]) -> _T:
+async def _insist[T](request: Callable[[], Awaitable[_T]]) -> _T:
     while True:
         try:
             return await request()
-        except (SnapshotError, TimeoutError):
+        except SnapshotError, TimeoutError:
             await asyncio.sleep(0.2)

@@ -567,7 +567,7 @@ async def test_a_commit_before_the_ending_books_every_payment_of_a_stopped_batch
     async def batch(agent, ctx):
         try:
             await buy(agent, ctx)
-        except (Rejected, asyncio.CancelledError):
+        except Rejected, asyncio.CancelledError:
             if commits:
                 await ctx.commit()
             raise

@@ -114,7 +114,7 @@ def reservation(saga):
     return saga.call(Budget.on_reserve, "it", Reserve(5), compensate=Release(5))
 
 
-async def _run_program(ctx: Context, planner: "Planner | None") -> None:
+async def _run_program(ctx: Context, planner: Planner | None) -> None:
     try:
         await agency.program(ctx, planner)
     except Rejected as rejected:

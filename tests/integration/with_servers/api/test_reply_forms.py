@@ -5,12 +5,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
 from functools import partial
+from typing import TypeAliasType
 from zoneinfo import ZoneInfo
 
 import aiohttp
 import pytest
 from pydantic import BaseModel, Field
-from typing_extensions import TypeAliasType
 
 from cleancut import Agent, Client, Context, Participant, Rejected, SnapshotError, WorkflowContext, handler, workflow
 from participant.agents.streaming import Words

@@ -81,7 +81,7 @@ class Intruder:
             try:
                 while await self._reader.read(1 << 16):
                     pass
-            except (ConnectionError, ssl.SSLError):
+            except ConnectionError, ssl.SSLError:
                 pass
             return True
 
@@ -197,7 +197,7 @@ async def test_the_certificate_of_a_removed_coordinator_is_refused_permanently(t
             peer.hello(members=99)
             try:
                 return not decode_hello(await peer.answered())
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 await running.wait_refused("was revoked")
                 return True
 

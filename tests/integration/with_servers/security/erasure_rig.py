@@ -3,7 +3,7 @@
 import asyncio
 import json
 import re
-import sys
+from compression import zstd
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -13,11 +13,6 @@ from coordinator.cli.root import run
 from participant.runtime.persistence.ledgers import archiver
 from tests.support.clusters.operator_world import shop
 from tests.support.programs.erasure_program import Customer, charges, gates
-
-if sys.version_info < (3, 14):
-    from backports import zstd
-else:
-    from compression import zstd
 
 ANN = "customer/ann"
 BOB = "customer/bob"

@@ -36,11 +36,6 @@ from tests.support.clusters.workers import Worker
 from tests.support.programs.erasure_program import charge, charges, gates, save
 from tests.support.waiting import until
 
-if sys.version_info < (3, 14):
-    pass
-else:
-    pass
-
 
 @pytest.mark.parametrize("site", ["folder", "database", "raft"], indirect=True)
 async def test_nothing_of_an_erased_agent_remains(site):

@@ -111,11 +111,11 @@ def test_a_value_that_only_the_new_type_takes_is_held(before, after, sent):
 
 
 class OldTree(pydantic.BaseModel):
-    children: list["OldTree"] = []
+    children: list[OldTree] = []
 
 
 class NewTree(pydantic.BaseModel):
-    children: list["NewTree"] = []
+    children: list[NewTree] = []
     leaf_size: int = pydantic.Field(0, alias="leafSize")
 
 

@@ -96,7 +96,7 @@ def _locate(base: str, location: str) -> tuple[str, _Origin, str]:
         host = parts.hostname or ""
         host = host if host.isascii() else host.encode("idna").decode()
         origin = _Origin(secure, host, (443 if secure else 80) if parts.port is None else parts.port)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise ConnectionError(wrong) from None
     if not host or not host.isprintable():
         raise ConnectionError(wrong)

@@ -349,7 +349,7 @@ T = typing.TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True)
-class Page(typing.Generic[T]):
+class Page[T]:
     items: list[T]
 
 
@@ -373,7 +373,7 @@ def test_a_generic_class_is_known_by_its_arguments():
 
 
 @dataclasses.dataclass(frozen=True)
-class Found(typing.Generic[T]):
+class Found[T]:
     best: T | None = None
     by_name: dict[str, T] | None = None
     pair: tuple[str, T] | None = None

@@ -7,7 +7,7 @@ import decimal
 import threading
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import IO, Annotated, Any, Generic, Literal, NamedTuple, Required, TypedDict, TypeVar
+from typing import IO, Annotated, Any, Literal, NamedTuple, Required, TypedDict
 
 import msgspec
 import pydantic
@@ -17,8 +17,6 @@ from participant.state.encoding.exact import difference
 from participant.state.encoding.schema import Schema
 from participant.state.forms import BlocksForm, WholeForm
 from protocol.errors import Unsavable
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -54,7 +52,7 @@ class Thread(msgspec.Struct, frozen=True, rename="camel"):
 
 
 @dataclass
-class Page(Generic[T]):
+class Page[T]:
     items: list[T]
 
 
