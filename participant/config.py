@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from participant import setting_readers as read
@@ -31,8 +30,6 @@ from protocol.settings import (
 )
 from protocol.snapshot.topology import check_targets
 
-_T = TypeVar("_T")
-
 
 def check_interpreter(*, assertions: bool = __debug__) -> None:
     """Refuse to run with assertions disabled, because safety checks rely on them.
@@ -44,7 +41,7 @@ def check_interpreter(*, assertions: bool = __debug__) -> None:
         raise ConfigError("python -O", "assertions are part of a participant's safety; start it without -O")
 
 
-def _setting[T](reader: read.Reader, *, default: _T, secret: bool = False) -> _T:
+def _setting[T](reader: read.Reader, *, default: T, secret: bool = False) -> T:
     """Declare a setting. A `secret` one may contain a password, and stays out of ``repr``."""
     return field(default=default, repr=not secret, metadata={"reader": reader})
 

@@ -35,12 +35,11 @@ Losing a race, a duplicate and a stale epoch are outcomes, not errors.
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 ABOUT_PROGRAM: Final = {"about_program": True}
 """The ``extra=`` of a logged warning about the user's code or settings. ``cleancut check`` reports those."""
 
-_E = TypeVar("_E", bound=BaseException)
 _MISUSE = "_cleancut_misuse"
 
 
@@ -54,7 +53,7 @@ def describe(error: BaseException) -> str:
     return shown if len(shown) <= 500 else shown[:497] + "..."
 
 
-def misuse[E: BaseException](error: _E) -> _E:
+def misuse[E: BaseException](error: E) -> E:
     """Mark an error as a wrong use of the API, which only other code can fix. It keeps its class for ``except``."""
     vars(error)[_MISUSE] = True
     return error

@@ -99,8 +99,8 @@ def distant(store: ObjectStore) -> RemoteAccess | None:
 
 
 def map_parallel[Item, Result](
-    store: ObjectStore, work: Callable[[_Item], _Result], items: Iterable[_Item]
-) -> list[_Result]:
+    store: ObjectStore, work: Callable[[Item], Result], items: Iterable[Item]
+) -> list[Result]:
     """Map `work`, which reads this store, over the items: in parallel if the store is remote."""
     remote = distant(store)
     return list(map(work, items)) if remote is None else remote.map_parallel(work, items)

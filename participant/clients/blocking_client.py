@@ -5,8 +5,6 @@ appears to be running in all other greenlets too, so Django would treat every vi
 queries. This module never imports gevent.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import os

@@ -1,7 +1,5 @@
 """The handle with which a program follows one workflow."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial

@@ -9,7 +9,7 @@ A custom sink has two duties:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 from blake3 import blake3
@@ -33,7 +33,6 @@ __all__ = [
     "sink_name",
 ]
 
-_Deliver = TypeVar("_Deliver", bound=Callable[..., Any])
 
 _decode: Final = msgspec.msgpack.Decoder(ext_hook=moments.read_anywhere).decode
 IN_DOUBT: Final = "in doubt: "
@@ -73,7 +72,7 @@ class BatchRefused(SinkError):
         self.reason = reason
 
 
-def keeps_receipts[Deliver: Callable[..., Any]](deliver: _Deliver) -> _Deliver:
+def keeps_receipts[Deliver: Callable[..., Any]](deliver: Deliver) -> Deliver:
     """Decorate a sink's ``deliver``, so that outputs with a receipt in its `SinkError` are not delivered again.
 
     Without it, the whole batch is retried. A ``deliver`` that wraps another sink's may pass on an error whose receipts

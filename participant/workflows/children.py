@@ -1,7 +1,5 @@
 """The handle with which a workflow waits for a child, or cancels it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import timedelta
 from typing import Any

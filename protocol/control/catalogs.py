@@ -7,14 +7,12 @@ forward them to all workers. `participant.agents.versions` builds and interprets
 import binascii
 import zlib
 from contextlib import suppress
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from protocol.limits import CATALOG_DECODED_BYTES_MAX
 from protocol.values.field_types import DeclaredState
-
-_Entry = TypeVar("_Entry")
 
 FIELDS_ENTRY: Final = "cleancut.fields"
 """The name of an entry without a kind. The one value of its one node is msgpack: kind -> `DeclaredState`."""
@@ -60,7 +58,7 @@ class _Node(msgspec.Struct):
     fields: tuple[_Field, ...] = ()
 
 
-def decode_entries[Entry](data: str, entries: type[list[_Entry]]) -> list[_Entry]:
+def decode_entries[Entry](data: str, entries: type[list[Entry]]) -> list[Entry]:
     """Decode `Catalog.data`. A malformed catalog is treated as empty, so that it cannot stop other processes."""
     try:
         packed = zlib.decompressobj().decompress(binascii.a2b_base64(data), CATALOG_DECODED_BYTES_MAX)

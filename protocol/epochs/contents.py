@@ -9,7 +9,7 @@ For any input, these functions raise only `ObjectCorrupt`, with the caller's `na
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -25,8 +25,6 @@ from protocol.ids import MESSAGE_ID_BYTES, agent_id
 from protocol.limits import MESSAGE_BYTES_MAX, NESTING_MAX
 from protocol.outputs.output import Output
 from protocol.values import moments
-
-_T = TypeVar("_T")
 
 _value: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(ext_hook=moments.read_anywhere)
 _sent: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
@@ -145,10 +143,7 @@ def decode_replies(data: bytes, name: str) -> list[Answer]:
     return _decode(_replies, data, name)
 
 
-_Saved = TypeVar("_Saved", FinishedStep, OpenQuestion)
-
-
-def _check_message_ids[Saved: (FinishedStep, OpenQuestion)](entries: list[_Saved], name: str) -> list[_Saved]:
+def _check_message_ids[Saved: (FinishedStep, OpenQuestion)](entries: list[Saved], name: str) -> list[Saved]:
     for entry in entries:
         if len(entry.message_id) != MESSAGE_ID_BYTES:
             raise ObjectCorrupt("get", name, f"a message id of {len(entry.message_id)} bytes, not {MESSAGE_ID_BYTES}")
@@ -181,7 +176,7 @@ def _unwrapped(raw: msgspec.Raw, name: str) -> bytes | msgspec.Raw:
     return _decode(_bytes, raw, name) if view and view[0] in _BIN_HEADERS else raw
 
 
-def _decode_state[T](decoder: msgspec.msgpack.Decoder[_T], data: bytes, name: str) -> _T:
+def _decode_state[T](decoder: msgspec.msgpack.Decoder[T], data: bytes, name: str) -> T:
     """Decode state. A frozen record used as a dict key would decode to an unhashable map, so it becomes pairs."""
     try:
         return _decode(decoder, data, name)
@@ -211,7 +206,7 @@ def _with_pairs(data: bytes, name: str, depth: int, *, in_key: bool) -> bytes:
     return b"".join(parts)
 
 
-def _decode[T](decoder: msgspec.msgpack.Decoder[_T], data: bytes | msgspec.Raw, name: str) -> _T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], data: bytes | msgspec.Raw, name: str) -> T:
     try:
         return decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, TypeError) as error:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from protocol.ids import Digest
     from protocol.keys import ClusterKeys
 
-_T = TypeVar("_T", Manifest, LocalSnapshot)
 
 ENCRYPTED: Final = b"CLCTENC1"
 """Magic prefix of objects written by `protocol.storage.encrypted`."""
@@ -285,16 +284,16 @@ def check_bytes(data: bytes, expected: str | None, name: str) -> None:
 
 
 def _decode[T: (Manifest, LocalSnapshot)](
-    decoder: msgspec.json.Decoder[_T],
+    decoder: msgspec.json.Decoder[T],
     data: bytes,
     name: str,
     size_max: int,
-    layered: Callable[[bytes], _T] | None = None,
-) -> _T:
+    layered: Callable[[bytes], T] | None = None,
+) -> T:
     if len(data) > size_max:
         raise ObjectCorrupt("get", name, f"the object has {len(data)} bytes; at most {size_max} can be read")
     try:
-        document: _T | None = None
+        document: T | None = None
         if _FORMAT_FIELD in data:
             # Most documents have this version and need one pass. If the schema fails, a second pass reads the version.
             with suppress(msgspec.MsgspecError, UnicodeDecodeError, ValueError, OverflowError, RecursionError):

@@ -5,14 +5,12 @@ A mesh has many channels, and few change between epochs, so unchanged channel ro
 
 # No postponed annotations here: msgspec would compile each of them at every start.
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from protocol.epochs.layers import Head
 from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
-
-_Row = TypeVar("_Row", IncomingCut, OutgoingCut)
 
 
 class _RawSnapshot(LocalSnapshot, frozen=True, kw_only=True):
@@ -31,11 +29,11 @@ _raw_rows: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 class _Rows[Row: (IncomingCut, OutgoingCut)]:
     """Caches each participant's latest incoming or outgoing channel rows."""
 
-    def __init__(self, kind: type[_Row]) -> None:
-        self._decoder: msgspec.msgpack.Decoder[_Row] = msgspec.msgpack.Decoder(kind)
-        self._known: dict[str, tuple[msgspec.Raw, tuple[_Row, ...]]] = {}
+    def __init__(self, kind: type[Row]) -> None:
+        self._decoder: msgspec.msgpack.Decoder[Row] = msgspec.msgpack.Decoder(kind)
+        self._known: dict[str, tuple[msgspec.Raw, tuple[Row, ...]]] = {}
 
-    def decode(self, participant: str, data: msgspec.Raw) -> tuple[_Row, ...]:
+    def decode(self, participant: str, data: msgspec.Raw) -> tuple[Row, ...]:
         before, rows = self._known.get(participant, (None, ()))
         if data == before:
             return rows

@@ -15,7 +15,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from itertools import starmap
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from blake3 import blake3
@@ -26,8 +26,6 @@ from protocol.epochs.digests import pack_key
 from protocol.epochs.manifest import ChunkRef, Count
 from protocol.errors import ObjectCorrupt, printable
 from protocol.shards import NO_SHARDS, Shards, shard_of
-
-_T = TypeVar("_T")
 
 ROW: Final = struct.Struct(">16s16s16sIIII?I")
 FOLLOWERS_MAX: Final = 2**32 - 1
@@ -210,7 +208,7 @@ def decode_block(data: bytes, name: str) -> list[tuple[str, Answer]]:
     return [(agent, _decoded(decode_answer, reply, name)) for agent, reply in _decoded(_block, data, name)]
 
 
-def _decoded[T](decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], T], data: bytes, name: str) -> T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:

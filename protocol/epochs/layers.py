@@ -22,7 +22,7 @@ import re
 import struct
 from compression import zstd
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
 Patch: TypeAlias = tuple[bytes | tuple[Count, Count], ...]
 Step: TypeAlias = bytes | Patch
-_T = TypeVar("_T")
 
 MAGIC: Final = b"CLSN"
 TOKENS: Final = ""
@@ -285,7 +284,7 @@ def _frames(data: bytes, name: str) -> Iterator[bytes]:
         yield frame
 
 
-def _decoded[T](decode: Callable[[bytes], _T], data: bytes, name: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], T], data: bytes, name: str) -> T:
     try:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from operator import attrgetter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -53,7 +53,6 @@ _OPTIONS: Final[dict[int, int]] = {
     zstd.CompressionParameter.checksum_flag: 1,
 }
 _NO_TURNS: Final = NOTES | {RETRIED, DROPPED, SETTLED, UNDONE, REDONE, FILES}
-_T = TypeVar("_T")
 
 Edges = Counter[tuple[str, str]]
 """Kind of the sender and kind of the receiver -> messages."""
@@ -307,7 +306,7 @@ def _frame(data: bytes) -> bytes:
     return zstd.compress(data, options=_OPTIONS)
 
 
-def _decoded[T](decode: Callable[[bytes], _T], frame: bytes, key: str) -> _T:
+def _decoded[T](decode: Callable[[bytes], T], frame: bytes, key: str) -> T:
     try:
         decompressor = zstd.ZstdDecompressor()
         data = decompressor.decompress(frame, SEGMENT_BYTES_MAX)

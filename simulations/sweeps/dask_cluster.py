@@ -15,7 +15,7 @@ import math
 import re
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.exits import Exit, Failure
 from protocol.advice import install_command
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from simulations.run import Outcome
 
-_Result = TypeVar("_Result")
 
 CONNECT_SECONDS: Final = 10
 WORKERS_SECONDS: Final = 30
@@ -60,9 +59,9 @@ def run_on_dask[Result](
     *,
     url: str,
     mutant: str = "",
-    run_one: Callable[[int, str], _Result],
+    run_one: Callable[[int, str], Result],
     timeout: float = math.inf,
-) -> Generator[_Result | Outcome | None]:
+) -> Generator[Result | Outcome | None]:
     """Yield outcomes as they arrive, and None after a moment without one.
 
     Args:
@@ -83,15 +82,15 @@ def run_on_dask[Result](
 
 
 def run_there[Result](
-    seed: int, mutant: str, build: str, timeout: float, *, run_one: Callable[[int, str], _Result]
-) -> _Result | Outcome | str:
+    seed: int, mutant: str, build: str, timeout: float, *, run_one: Callable[[int, str], Result]
+) -> Result | Outcome | str:
     """Run a seed on a worker. Return the outcome, or the worker's build digest if it is not the expected one."""
     return _PROCESS.run(partial(_run_if_same_build, mutant=mutant, build=build, run_one=run_one), seed, timeout)
 
 
 def _run_if_same_build[Result](
-    seed: int, *, mutant: str, build: str, run_one: Callable[[int, str], _Result]
-) -> _Result | str:
+    seed: int, *, mutant: str, build: str, run_one: Callable[[int, str], Result]
+) -> Result | str:
     own = build_digest()
     if own != build:
         return own or "a build whose sources cannot be read"
@@ -139,7 +138,7 @@ class _Sweep[Result]:
         mutant: str,
         timeout: float,
         *,
-        run_one: Callable[[int, str], _Result],
+        run_one: Callable[[int, str], Result],
     ) -> None:
         self._client = client
         self._url = url
@@ -153,7 +152,7 @@ class _Sweep[Result]:
         self._window = 0
         self._alone = 0
 
-    def run(self, seeds: Iterator[int]) -> Generator[_Result | Outcome | None]:
+    def run(self, seeds: Iterator[int]) -> Generator[Result | Outcome | None]:
         self._check_workers()
         ticks = 0
         more = True
@@ -194,7 +193,7 @@ class _Sweep[Result]:
         self._open[future.key] = (future, seed)
         future.add_done_callback(self._ended.put)
 
-    def _outcome(self, future: Any) -> _Result | Outcome:  # noqa: ANN401 - a future of distributed
+    def _outcome(self, future: Any) -> Result | Outcome:  # noqa: ANN401 - a future of distributed
         _, seed = self._open.pop(future.key)
         if future.status == "cancelled" or self._client.status != "running":
             raise self._gone()

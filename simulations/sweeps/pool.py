@@ -12,7 +12,7 @@ import signal
 import time
 from multiprocessing import get_context
 from multiprocessing.connection import wait
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.cli.exits import Exit, Failure
 from simulations.sweeps.seeds import lost, timed_out
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from simulations.run import Outcome
 
-_Result = TypeVar("_Result")
 
 TICK_SECONDS: Final = 0.5
 _END_SECONDS: Final = 5
@@ -72,9 +71,9 @@ def run_here[Result](
     *,
     jobs: int,
     mutant: str = "",
-    run_one: Callable[[int, str], _Result],
+    run_one: Callable[[int, str], Result],
     timeout: float = math.inf,
-) -> Generator[_Result | Outcome | None]:
+) -> Generator[Result | Outcome | None]:
     """Yield outcomes as they arrive, and None after a moment without one.
 
     Args:

@@ -41,7 +41,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
@@ -78,7 +78,6 @@ _FAILING_HANDLER_REMEDY: Final = (
     "If it is meant to fail, say in eventually= what must happen all the same: that other work is done, "
     "or that cut.put_aside has its dead letter, its stopped agent or its step in doubt"
 )
-_Function = TypeVar("_Function")
 
 
 @dataclass(kw_only=True)
@@ -360,7 +359,7 @@ def _several_sinks(given: Iterable[SinkName | str]) -> Iterable[SinkName | str]:
     return (given,) if isinstance(given, str) else given
 
 
-def synchronous[Function](name: str, function: _Function) -> _Function:
+def synchronous[Function](name: str, function: Function) -> Function:
     """Return the argument `name`, or raise `ConfigError` if it is not a synchronous function or None."""
     if function is not None and (not callable(function) or iscoroutinefunction(function)):
         raise ConfigError(name, f"{function!r} is not a synchronous function; pass one that is defined without async")

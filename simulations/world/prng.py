@@ -7,7 +7,7 @@ sequence on every Python version. Probabilities are integer ratios.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from simulations.components.raft.prng import Prng
 
@@ -15,8 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 __all__ = ["Prng", "log_uniform", "sample", "shuffled", "stream"]
-
-_Item = TypeVar("_Item")
 
 
 def stream(seed: int, name: str) -> Prng:
@@ -37,7 +35,7 @@ def log_uniform(random: Prng, low: int, high: int) -> int:
     return random.between(max(low, bound // 2), bound)
 
 
-def shuffled[Item](random: Prng, items: Sequence[_Item]) -> list[_Item]:
+def shuffled[Item](random: Prng, items: Sequence[Item]) -> list[Item]:
     """The items in random order (Fisher and Yates)."""
     result = list(items)
     for index in range(len(result) - 1, 0, -1):
@@ -46,7 +44,7 @@ def shuffled[Item](random: Prng, items: Sequence[_Item]) -> list[_Item]:
     return result
 
 
-def sample[Item](random: Prng, items: Sequence[_Item], count: int) -> list[_Item]:
+def sample[Item](random: Prng, items: Sequence[Item], count: int) -> list[Item]:
     """A random selection of the items, in their original order."""
     chosen = sorted(shuffled(random, range(len(items)))[:count])
     return [items[index] for index in chosen]

@@ -26,7 +26,7 @@ from collections import Counter
 from copy import copy
 from enum import IntEnum
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 import msgspec
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from protocol.envelope import Envelope
 
-_T = TypeVar("_T")
 
 PAUSE: Final = "pause"
 """The kind of a handler's ``asyncio.sleep``."""
@@ -719,7 +718,7 @@ def actions_in(journal: Iterable[FinishedStep]) -> dict[Position, bytes]:
         return {}  # the run that reads this history logs the warning
 
 
-def _items_after[T](items: dict[bytes, _T], count: int) -> list[tuple[bytes, _T]]:
+def _items_after[T](items: dict[bytes, T], count: int) -> list[tuple[bytes, T]]:
     """All but the first `count` items. They are read from the end, so a page costs the same however many precede it."""
     return list(islice(reversed(items.items()), max(0, len(items) - count)))[::-1]
 

@@ -22,7 +22,7 @@ import datetime
 import enum
 import io
 import types
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import msgspec.inspect
@@ -57,7 +57,6 @@ from protocol.values import arrays, moments
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Sequence
 
-_T = TypeVar("_T")
 
 PLAIN_TYPES: Final = (int, str, bool, float, bytes)
 IGNORED_NAMED_MAX: Final = 100
@@ -754,7 +753,7 @@ def _leaf_type(info: msgspec.inspect.Type) -> Any:  # noqa: ANN401 - a type form
     return LEAVES.get(type(info), Any)
 
 
-def check_size[T](value: _T, size: int, agent: str, path: str) -> _T:
+def check_size[T](value: T, size: int, agent: str, path: str) -> T:
     """Return `value` if its encoded `size` is within the limit that a restore accepts.
 
     Raises:

@@ -5,7 +5,7 @@ A pack is a file of content-addressed chunks. A layered snapshot stores its tabl
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import msgspec
 from blake3 import blake3
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from simulations.world.prng import Prng
 
-_T = TypeVar("_T")
 _PER_AGENT = 5
 """Values per agent: enough that its record is stored as a patch. Two agents give a table with several layers."""
 
@@ -123,9 +122,9 @@ class Writer:
         self._last_committed, self._part, self._values = epoch, part._replace(table=Table()), list(part.values)
 
 
-def _run_to_completion[T](steps: Generator[None, None, _T]) -> _T:
+def _run_to_completion[T](steps: Generator[None, None, T]) -> T:
     try:
         while True:
             next(steps)
     except StopIteration as end:
-        return cast("_T", end.value)
+        return cast("T", end.value)

@@ -13,7 +13,7 @@ import asyncio
 import logging
 from bisect import bisect_right
 from itertools import chain
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from participant.machine.events import EpochWanted
 from participant.runtime.base.part import Part
@@ -55,10 +55,8 @@ STORE_SECONDS_MAX: Final = 60.0
 _ASK_AGAIN_NS: Final = 2 * 10**9
 """How soon a repair is tried again. Its epoch may have failed, and the policy may start no other."""
 
-_T = TypeVar("_T")
 
-
-async def _read[T](work: Callable[..., _T], *arguments: object) -> _T:
+async def _read[T](work: Callable[..., T], *arguments: object) -> T:
     async with asyncio.timeout(STORE_SECONDS_MAX):
         return await in_thread(work, *arguments)
 

@@ -7,7 +7,7 @@ import random
 from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import aiohttp
 import msgspec
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from simulations.processes.chaos.outcome import Outcome
 
-_T = TypeVar("_T")
 
 _FAILOVER_SECONDS: Final = 60
 """How much longer than the shortest outage a failover may take. A healthy machine needs a few seconds of it."""
@@ -144,7 +143,7 @@ class _Scenario:
             await self._recorder.record("direct", FINAL, agent, client.call(agent, Look(), timeout=_END_SECONDS))
 
 
-async def _insist[T](request: Callable[[], Awaitable[_T]]) -> _T:
+async def _insist[T](request: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await request()
