@@ -172,27 +172,33 @@ def program_of(actions, ending):
     return program
 
 
-def cases():
-    every = []
-    for length in (1, 2, 3):
-        runs = []
-        for actions in itertools.product(ACTIONS, repeat=length):
-            charges = sum(ACTIONS[action] for action in actions)
-            # A saga that is rejected makes each request twice, and its first half equals that of one that completes.
-            points = [("completes", at) for at in range(charges)]
-            points += [("rejects", at) for at in range(charges, 2 * charges)]
-            faults = [(fault, False) for fault in ERRORS] + list(itertools.product(INTERRUPTIONS, (False, True)))
-            for (ending, at), (fault, is_after) in itertools.product(points, faults):
-                form = "workflow" if "child" in actions or len(runs) % 2 else "handler"
-                name = f"{form}-{'.'.join(actions)}-{ending}-{fault}-{'after' if is_after else 'at'}{at}"
-                marks = [pytest.mark.thorough] if length > 1 else []
-                runs.append(pytest.param(form, actions, ending, fault, at, is_after, id=name, marks=marks))
-        every += runs[:: SAMPLE_STEP ** (length - 1)]
-    return every
+def cases(length):
+    runs = []
+    for actions in itertools.product(ACTIONS, repeat=length):
+        charges = sum(ACTIONS[action] for action in actions)
+        # A saga that is rejected makes each request twice, and its first half equals that of one that completes.
+        points = [("completes", at) for at in range(charges)]
+        points += [("rejects", at) for at in range(charges, 2 * charges)]
+        faults = [(fault, False) for fault in ERRORS] + list(itertools.product(INTERRUPTIONS, (False, True)))
+        for (ending, at), (fault, is_after) in itertools.product(points, faults):
+            form = "workflow" if "child" in actions or len(runs) % 2 else "handler"
+            name = f"{form}-{'.'.join(actions)}-{ending}-{fault}-{'after' if is_after else 'at'}{at}"
+            runs.append(pytest.param((form, actions, ending, fault, at, is_after), id=name))
+    return runs[:: SAMPLE_STEP ** (length - 1)]
 
 
-@pytest.mark.parametrize(("form", "actions", "ending", "fault", "at", "is_after"), cases())
-async def test_a_saga_pays_all_or_nothing(tmp_path, form, actions, ending, fault, at, is_after):
+@pytest.mark.parametrize("case", cases(1))
+async def test_a_saga_of_one_action_pays_all_or_nothing(tmp_path, case):
+    await check_books(tmp_path, *case)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("case", cases(2) + cases(3))
+async def test_a_saga_of_several_actions_pays_all_or_nothing(tmp_path, case):
+    await check_books(tmp_path, *case)
+
+
+async def check_books(tmp_path, form, actions, ending, fault, at, is_after):
     bank.__init__(fault, at, is_after)
     durability = "epoch" if "rollback" in fault else "turn"
     program = program_of(actions, ending)
