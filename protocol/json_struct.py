@@ -70,7 +70,8 @@ class _StructAsJson:
     __slots__ = ()
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        return iter(_to_builtins(self).items())
+        fields: dict[str, Any] = _to_builtins(self)
+        return iter(fields.items())
 
     @classmethod
     def __get_pydantic_core_schema__(cls, _source: object, _handler: object) -> Any:

@@ -180,7 +180,7 @@ def kind(
         @handler
         async def on_say(self, ctx: Context, say: Say) -> Any:
             # pydantic-ai would name the agent after this function's variable.
-            options = {"infer_name": False} | run | await options_for(ctx, say, configure, allowed)
+            options: dict[str, Any] = {"infer_name": False, **run, **await options_for(ctx, say, configure, allowed)}
             options["capabilities"] = [*(options.get("capabilities") or ()), *durability]
             if ctx.origin.startswith(CHAT_PREFIX):
                 options["capabilities"].insert(0, ShowResults())

@@ -161,7 +161,7 @@ class Answers:
         match node:
             case ast.Dict():
                 return self._of_dict(node, scope, comments)
-            case ast.DictComp(value=value):
+            case ast.DictComp(value=ast.expr() as value):
                 return _with({"type": "object"}, "additionalProperties", self.of_value(value, scope, comments))
             case ast.ListComp(elt=value):
                 return _with({"type": "array"}, "items", self.of_value(value, scope, comments))

@@ -166,7 +166,7 @@ class Scope:
                 return GenericAlias(list, _union([self.type_of(item) for item in values]))
             case ast.ListComp(elt=value) | ast.SetComp(elt=value) | ast.GeneratorExp(elt=value):
                 return GenericAlias(list, self.type_of(value))
-            case ast.DictComp(key=key, value=value):
+            case ast.DictComp(key=key, value=ast.expr() as value):
                 return GenericAlias(dict, (self.type_of(key), self.type_of(value)))
             case ast.IfExp(body=first, orelse=second):
                 return _union([self.type_of(first), self.type_of(second)])

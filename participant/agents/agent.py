@@ -544,4 +544,3 @@ _NOTHING: Final = object()
 
 def _annotations(cls: type) -> dict[str, Any]:
     return get_annotations(cls, format=Format.STRING)
-    return inspect.get_annotations(cls)

@@ -216,7 +216,8 @@ class Participant(Lifecycle, UndoMethods):
             raise ConfigError("http", "is for a program in folder mode; in a cluster the coordinators offer the API")
         if log and own_folder is not None and own_folder.alone:
             raise ConfigError("log", "is for a cluster; a program in folder mode keeps its log in its folder")
-        config = ParticipantConfig(**settings | {"durability": settings["durability"] or "epoch"})
+        durability_setting: dict[str, Any] = {"durability": settings["durability"] or "epoch"}
+        config = ParticipantConfig(**settings | durability_setting)
         if config.database:
             from participant.runtime.lifecycle.database_mode import open_database
 

@@ -61,4 +61,4 @@ class HeadDecoder:
         fields = msgspec.structs.asdict(raw)
         fields["outgoing"] = self._outgoing.decode(raw.participant, raw.outgoing)
         fields["incoming"] = self._incoming.decode(raw.participant, raw.incoming)
-        return Head(*(LocalSnapshot(**fields), *msgspec.structs.astuple(head)[1:]))
+        return Head(LocalSnapshot(**fields), *msgspec.structs.astuple(head)[1:])

@@ -12,7 +12,7 @@ Theory of operation:
     * After a process is killed, none of its callbacks runs. Even its tasks' ``finally`` blocks wait for `close`, at the
       end of the run.
 
-Based on Python 3.11's BaseEventLoop. It uses private names: `_asyncgen_finalizer_hook` and the hooks of handles.
+Based on asyncio's BaseEventLoop. It uses private names: `_asyncgen_finalizer_hook` and the hooks of handles.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
                 task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - it was killed, not forgotten
                 coroutine = task.get_coro()
                 try:
-                    if coroutine is not None:  # one that ended in its first step, from Python 3.12 on
+                    if coroutine is not None:  # one that ended in its first step has none
                         coroutine.close()
                 except Exception:  # noqa: BLE001, S112 - a `finally` of the user's that awaits or raises; nobody is there to hear
                     continue
@@ -322,13 +322,13 @@ class SimulatedLoop(base_events.BaseEventLoop):
         if timer is not None:
             timer.cancel()
 
-    def create_task(  # type: ignore[override]  # always with the type of this loop
+    def create_task(
         self,
         coro: Coroutine[Any, Any, Any],
         *,
         name: object = None,
         context: Context | None = None,
-        **options: Any,  # noqa: ANN401 - `eager_start`, from Python 3.14 on
+        **options: Any,  # noqa: ANN401 - asyncio's own, such as `eager_start`
     ) -> SimulatedTask:
         """See asyncio. The product puts a task factory of its own around this loop's."""
         factory: Any = self.get_task_factory() or self._new_task

@@ -30,7 +30,14 @@ if TYPE_CHECKING:
     from simulations.oracles.delivery.cancels import JobRun
     from simulations.workloads.cancels import Work
 
-_NESTINGS = (("node",), ("tool",), ("node", "tool"), ("tool", "node", "tool"), ("act",), ("node", "act"))
+_NESTINGS: tuple[tuple[str, ...], ...] = (
+    ("node",),
+    ("tool",),
+    ("node", "tool"),
+    ("tool", "node", "tool"),
+    ("act",),
+    ("node", "act"),
+)
 """Step nestings, outermost first. After a crash a ``node`` or ``tool`` reruns, while an ``act`` needs an operator."""
 
 

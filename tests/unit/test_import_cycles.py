@@ -69,7 +69,7 @@ def test_type_only_imports_respect_the_runtime_layers(imports):
         if module.startswith("participant.runtime.") and other.startswith("participant.runtime.")
         if (here := module.split(".")[2]) != (there := other.split(".")[2]) and depth[here] >= depth[there]
     }
-    assert upwards == set(floors["ignore_imports"])
+    assert upwards == set(floors["ignored_imports"])
 
 
 def test_participant_and_coordinator_load_each_other_only_in_these_places(graph):

@@ -55,7 +55,7 @@ def message(name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) ->
 
 def class_of(declared: Any) -> Any:  # noqa: ANN401 - a class, or a generic one with its arguments
     """``Page`` for ``Page[User]``."""
-    # From Python 3.14 on, `Union` is itself a class, whose `__origin__` is a descriptor.
+    # `Union` is itself a class, whose `__origin__` is a descriptor.
     return declared if isinstance(declared, type) else getattr(declared, "__origin__", declared)
 
 

@@ -480,7 +480,7 @@ def _shape_of(function: Callable[..., Any]) -> object:
         return function
     try:
         annotations = tuple(function.__annotations__.items())
-    except NameError:  # Python 3.14 evaluates them on first use
+    except NameError:  # annotations are evaluated on first use
         return function
     defaults = len(function.__defaults__ or ()), *(function.__kwdefaults__ or ())
     # Code objects of equal text are equal, also after their module is loaded again with new classes.

@@ -216,7 +216,7 @@ class Schema:
         "write",
     )
 
-    def __init__(self, declared: Any, *, choices: bool = True) -> None:  # noqa: ANN401 - a type form: no narrower annotation exists in 3.11
+    def __init__(self, declared: Any, *, choices: bool = True) -> None:  # noqa: ANN401 - a type form
         self.declared = Any if declared is object else declared
         try:
             self.info = (described if choices else native)(self.declared)

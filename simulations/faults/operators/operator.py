@@ -198,7 +198,8 @@ class Operator:
             return
         self._number += 1
         reason = f"wish {self._number} is to {goal.kind}"
-        request = RestoreRequested(request=f"wish-{self._number}", reason=reason, **{"epoch": None, **fields})
+        fields = {"epoch": None, **fields}
+        request = RestoreRequested(request=f"wish-{self._number}", reason=reason, **fields)
         goal.request, goal.asked_at, goal.tries = request, cluster.world.now, goal.tries + 1
         self.asked[reason] = (goal, request)
         self._ask(leader, request)

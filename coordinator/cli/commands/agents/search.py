@@ -163,7 +163,7 @@ def _shortened(page: dict[str, Any], count: int) -> dict[str, Any]:
     shortened = page | {"agents": page["agents"][:count], "unreadable": unreadable, "more": True, "after": after}
     if page.get("unhandled"):
         dropped = (row for row in (*page["agents"], *page["unreadable"]) if row["agent"] > after)
-        shortened["unhandled"] -= sum(row.get("unhandled", 0) for row in dropped)
+        shortened["unhandled"] = page["unhandled"] - sum(row.get("unhandled", 0) for row in dropped)
     return shortened
 
 

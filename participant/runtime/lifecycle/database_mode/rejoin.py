@@ -237,7 +237,7 @@ class RejoiningStream:
 
         def work(seconds: float | None) -> Awaitable[Any]:
             driver = self._rejoin.driver
-            how = self._how | {"seconds": seconds, "token": self._token}
+            how: dict[str, Any] = self._how | {"seconds": seconds, "token": self._token}
             return driver.caller.call(self._agent, self._message, on_accepted=taken, feed=self._feed(driver), **how)
 
         return await self._rejoin.retry("call", work, self._how["seconds"])

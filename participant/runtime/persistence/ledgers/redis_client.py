@@ -40,7 +40,7 @@ class _WrongSetting(Unreachable):
 
 @cache
 def _kept_from_children(base: Any) -> Any:  # noqa: ANN401 - redis is imported late
-    """A class of connections whose sockets forked children do not get. The client's own hook warns on Python 3.14."""
+    """A class of connections whose sockets forked children do not get. The client's own hook causes a warning."""
 
     class Connection(base):  # type: ignore[misc]
         async def _connect(self) -> None:
