@@ -142,7 +142,11 @@ class FolderCoordinator:
         finally:
             loop.remove_reader(listening)
         api = await self._service.api()
-        with closing(await loop.create_unix_server(api, sock=listening, backlog=api_socket.ACCEPT_QUEUE)):
+        # A long folder's socket was bound through a descriptor, so asyncio must not look its address up again.
+        server = await loop.create_unix_server(
+            api, sock=listening, backlog=api_socket.ACCEPT_QUEUE, cleanup_socket=False
+        )
+        with closing(server):
             await loop.create_future()
 
     async def _stop(self) -> None:
