@@ -137,6 +137,6 @@ def _text(data: bytes) -> str:
 
 def _data(text: str) -> bytes:
     """Only what `_text` writes is read, so that a token has one spelling."""
-    if len(text) > TOKEN_CHARS_MAX or _text(data := base64.urlsafe_b64decode(text + "==")) != text:
-        raise ValueError("not base64")
-    return data
+    if len(text) > TOKEN_CHARS_MAX:
+        raise ValueError("too long")
+    return base64.b64decode(text, b"-_", padded=False, ignorechars=b"", canonical=True)

@@ -41,6 +41,6 @@ def process_of(participant: str, address: str) -> str:
 
 def _announced(address: str) -> bytes:
     try:
-        return base64.urlsafe_b64decode(address.partition("#")[2])
+        return base64.b64decode(address.partition("#")[2], b"-_", ignorechars=b"")
     except ValueError:
         return b""
