@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from participant.agents.replay.ports import HistoryLedger
     from participant.agents.sagas.saga import Saga
     from participant.agents.steps.heuristics.fresh import Now
-    from participant.agents.steps.rules import Call, TurnEnd
+    from participant.agents.steps.rules import Call, StepCall, TurnEnd
     from participant.agents.streaming import Streamer
     from participant.effects.entries import Entry
     from protocol.envelope import Envelope
@@ -187,7 +187,9 @@ class Steps(Protocol):
         """The agents with a running step that nothing awaits."""
         ...
 
-    async def wait_for_given_up(self, agent: str, within: str = "") -> None:
+    async def wait_for_given_up(
+        self, agent: str, within: str = "", retry: tuple[bytes, StepCall] | None = None
+    ) -> None:
         """Wait for the running attempts of an agent's side effects that nothing awaits, or of those in one step."""
         ...
 

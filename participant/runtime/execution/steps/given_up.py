@@ -5,6 +5,7 @@ A step is *given up* when the wait for it is cancelled. Its running attempt cont
 Rules:
     * The agent's later steps, questions and calls wait for that attempt. So do a workflow's sends, a commit, and the
       end of the turn. Inside a step, they wait only for that step's own inner steps.
+    * The same step in the turn's next attempt overtakes nothing. Its declaration says whether it is called again.
     * A step that is made of steps is stopped once it waits for a person or for time, since that may take days.
     * A chat may commit and ask its model meanwhile, so that it stays responsive. Only its next side effect waits.
     * A workflow can declare with ``on_cancel="abandon"`` that nothing need wait.
@@ -57,21 +58,22 @@ async def before_call(run: RunState, operation: Operation, work: Work) -> object
     counted = int(operation.call is not None)  # a turn that ends meanwhile has not awaited this step
     run.calls.running += counted
     try:
-        await wait(run)
+        await wait(run, operation.call if isinstance(operation.call, StepCall) else None)
     finally:
         run.calls.running -= counted
     return await work()
 
 
-async def wait(run: RunState) -> None:
-    """Wait until none of the steps that the agent has given up is in an attempt."""
+async def wait(run: RunState, call: StepCall | None = None) -> None:
+    """Wait until none of the steps that the agent has given up is in an attempt, except that which `call` repeats."""
     if not _may_have_given_up(run):
         return
     for _ in range(CANCEL_ITERATIONS):
         await asyncio.sleep(0)
     host = run.context.host
     assert host.steps is not None, "a step has run"
-    await host.steps.wait_for_given_up(host.id, run.context.within)
+    retry = None if call is None else (run.context.turn_id, call)
+    await host.steps.wait_for_given_up(host.id, run.context.within, retry)
     run.cancel_if_over()
 
 

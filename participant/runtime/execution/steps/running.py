@@ -70,6 +70,7 @@ class RunningStep:
         "elsewhere",
         "failing_since",
         "given_up_by",
+        "given_up_in",
         "has_started",
         "is_for_compensation",
         "last_failure",
@@ -121,6 +122,8 @@ class RunningStep:
         """Whether it is repeatable and abandoned, and will be stopped if its turn continues."""
         self.given_up_by = ""
         """Its key in `RunningSteps.given_up`, if it is there."""
+        self.given_up_in = b""
+        """The id of the turn that has given it up."""
         self.attempt_ended: asyncio.Event | None = None
         """Exists only once `RunningSteps.wait_for_given_up` needs it."""
 
@@ -206,13 +209,14 @@ class RunningSteps:
 
     def leave(self, step: RunningStep, ended: asyncio.Future[None]) -> None:
         """Remove a waiter, after the step has ended or the turn has abandoned it."""
-        _, calls = step.waiters.pop(ended)
+        context, calls = step.waiters.pop(ended)
         if (
             ended.cancelled()
             and not step.given_up_by
             and (step in self.hanging or self.by_token.get(step.token) is step)
         ):
             step.given_up_by = step.agent
+            step.given_up_in = context.turn_id
             self.given_up.setdefault(step.agent, {})[step] = None
         if step.pausing:
             calls.next_attempts.pop(step.token, None)
@@ -259,13 +263,16 @@ class RunningSteps:
                 run_of(context).cancelling.review()
             self._runner.update_waiting(context, calls)
 
-    async def wait_for_given_up(self, agent: str, within: str = "") -> None:
+    async def wait_for_given_up(
+        self, agent: str, within: str = "", retry: tuple[bytes, StepCall] | None = None
+    ) -> None:
         """Wait for the running attempts of an agent's side effects that nothing awaits. Each has its time limit.
 
-        With `within`, only for those directly inside the step with this id.
+        With `within`, only for those directly inside the step with this id. A `retry` does not wait for itself.
         """
         while True:
-            steps = (step for step in self.given_up.get(agent, ()) if _acts_unawaited(step))
+            given_up = self.given_up.get(agent, ())
+            steps = (step for step in given_up if _acts_unawaited(step) and not _is_retried(step, retry))
             step = next((step for step in steps if within in {"", step_around(step.call.name)}), None)
             if step is None:
                 return
@@ -359,9 +366,19 @@ class RunningSteps:
             await asyncio.wait({old, repeated}, return_when=asyncio.FIRST_COMPLETED)
             if old.done() and not old.cancelled() and old.exception() is None:
                 return old.result()
-            return await repeated
+            outcome = await repeated
+            if hanging.given_up_by:
+                self._forget_given_up(hanging)  # the step has its outcome, so the old call is a duplicate
+            return outcome
         finally:
             repeated.cancel()
+
+
+def _is_retried(step: RunningStep, retry: tuple[bytes, StepCall] | None) -> bool:
+    if retry is None:
+        return False
+    turn_id, call = retry
+    return (step.given_up_in, step.call.position, step.call.intent) == (turn_id, call.position, call.intent)
 
 
 def _acts_unawaited(step: RunningStep) -> bool:
