@@ -55,11 +55,13 @@ class Bank:
         self._connect(point)
         if self._injector.lasts(Kind.REFUSED, point):
             raise StepFailed("declined")
+        self.unanswered.add(point)
         await self._injector.pause(f"{point}.before", Kind.CRASH, Kind.CANCEL)
         self.paid[entry] = max(0, self.paid[entry] - 1)
         await self._injector.pause(f"{point}.after", Kind.CRASH, Kind.CANCEL)
         if self._injector.fires(Kind.LOST, point):
             raise ConnectionError("the connection was reset")
+        self.unanswered.discard(point)
 
     def find(self, token: str) -> DidNotHappen | None:
         self._connect("find")

@@ -252,13 +252,16 @@ async def test_an_outcome_that_is_known_or_given_up_can_be_caught(error, options
 
 @pytest.mark.parametrize(("step_seconds", "block_seconds"), [(0.01, 600), (600, 0.01)])
 async def test_the_programs_own_timeout_gives_the_outcome_up(step_seconds, block_seconds):
+    has_given_up = asyncio.Event()
+
     async def hang() -> None:
-        await asyncio.Event().wait()
+        await has_given_up.wait()
 
     async def pay(ctx):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(block_seconds):
                 await ctx.step(hang, timeout=step_seconds)
+        has_given_up.set()
         return True
 
     async with Cluster(hosts=[wallet_for(pay)], raise_errors=True) as cluster:

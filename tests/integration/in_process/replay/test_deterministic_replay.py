@@ -553,7 +553,7 @@ async def test_process_pause_does_not_change_replay_order(tmp_path, monkeypatch)
 async def test_anyio_timeout_fires_again_in_replay(tmp_path):
     async def body(_agent, ctx, _go):
         with pytest.raises(TimeoutError), anyio.fail_after(0.2):
-            await ctx.step(never, "slow")
+            await ctx.step(never, "slow", timeout=0.4)
         return await ctx.step(pay, "fallback"), await ctx.ask("Ship?")
 
     async with waiting_turn(tmp_path, body, HOW[0]) as (cluster, again):
@@ -736,7 +736,9 @@ async def test_failed_run_keeps_the_errors_that_later_steps_depend_on(tmp_path):
 
 async def test_the_loser_of_a_race_need_not_be_awaited(tmp_path):
     async def body(_agent, ctx, _go):
-        tasks = [asyncio.ensure_future(ctx.step(never, "slow")), asyncio.ensure_future(ctx.step(pay, "fast"))]
+        tasks = [
+            asyncio.ensure_future(step) for step in (ctx.step(never, "slow", repeatable=True), ctx.step(pay, "fast"))
+        ]
         done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         pending.pop().cancel()
         return done.pop().result()

@@ -114,7 +114,7 @@ def vocabulary(ctx):
         "xml": lambda to: ElementTree.Element("invoice", to=to),
         "response": lambda to: httpx.Response(200, text=to),
         "lock": asyncio.Lock,
-        "opaque": object,
+        "opaque": lambda: iter([]),
     }
 
 

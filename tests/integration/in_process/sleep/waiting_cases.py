@@ -91,6 +91,7 @@ class Case(Agent, kind="case", sleeps_while_waiting=True):
         except asyncio.CancelledError:
             if ctx.cancelled:
                 await ctx.step(pay, "refund")
+                ctx.write_off()
             raise
         self.did.append(result)
         ctx.stream(Do(self.id))

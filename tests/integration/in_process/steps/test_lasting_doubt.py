@@ -381,7 +381,9 @@ async def test_a_step_whose_earlier_attempt_has_finished_a_nested_payment_does_n
     BANK.will("pay", "drop the request")
     async with Cluster(hosts=[wallet(lambda ctx: ctx.step(pay_two_bills, idempotent=True))]) as cluster:
         await withdraw(cluster)
-        assert outcomes(cluster) == [ConnectionError]
+        (letter,) = cluster.dead_letters
+        assert "has finished rent, and is not complete" in letter.reason
+        assert BANK.told == []
 
 
 async def test_a_blocking_handler_is_not_told_that_nothing_happened():

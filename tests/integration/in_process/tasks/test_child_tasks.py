@@ -71,6 +71,7 @@ class Cashier(Agent, kind="cashier"):
     @handler
     async def on_go(self, ctx: Context, go: Go) -> None:
         await ctx.step(do, "charge")
+        ctx.write_off()
         await ctx.ask("Printed?")
 
 
@@ -142,12 +143,12 @@ def in_a_second_thread(ctx):
 STRANDS = {
     "to_thread": lambda ctx: asyncio.to_thread(tool_loop, ctx),
     "executor": lambda ctx: asyncio.get_running_loop().run_in_executor(None, tool_loop, ctx),
-    "anyio": lambda ctx: anyio.to_thread.run_sync(tool_loop, ctx),
+    "anyio": lambda ctx: anyio.to_thread.run_sync(tool_loop, ctx, abandon_on_cancel=True),
     "thread of a thread": lambda ctx: asyncio.to_thread(in_a_second_thread, ctx),
     "thread beside": lambda ctx: beside(asyncio.to_thread(tool_loop, ctx)),
     "task": lambda ctx: beside(task_loop(ctx)),
     "task that calls": lambda ctx: beside(calling_loop(ctx)),
-    "step made of steps": lambda ctx: beside(ctx.step(sub_agent, idempotent=True)),
+    "step made of steps": lambda ctx: beside(ctx.step(sub_agent, repeatable=True)),
 }
 
 
@@ -261,7 +262,7 @@ async def test_a_time_limit_ends_a_thread_and_what_it_streams(tmp_path):
             current().stream("too late")
 
     async def body(_agent, ctx):
-        for work in (asyncio.to_thread(loop, ctx), ctx.step(slow)):
+        for work in (asyncio.to_thread(loop, ctx), ctx.step(slow, repeatable=True)):
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(work, 0.05)
         await release(ctx, strands=2)
@@ -426,6 +427,7 @@ async def test_a_turn_that_has_only_called_or_committed_cleans_up_after_a_rollba
         except asyncio.CancelledError:
             if ctx.cancelled:
                 await ctx.step(do, "refund")
+                ctx.write_off()
             raise
 
     World.body = body

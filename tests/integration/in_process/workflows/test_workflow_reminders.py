@@ -149,7 +149,8 @@ async def test_a_continued_child_that_fails_can_be_retried():
 
 
 @pytest.mark.parametrize("step", ["still runs", "has finished", "is no longer recorded"])
-async def test_a_step_that_was_running_is_not_repeated(step):
+async def test_a_step_that_was_running_is_not_repeated(step, monkeypatch):
+    monkeypatch.setattr(shipment.definition, "waits_on_cancel", False)  # or it would not end during its step
     may_finish = asyncio.Event()
 
     async def weigh():

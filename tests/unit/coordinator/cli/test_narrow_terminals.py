@@ -48,7 +48,8 @@ def test_unique_prefix_is_accepted(ask, api, *, route, verb, rest, typed, silent
     )
     api.on("POST", f"/v1/{route}/{TWO}/{verb}", {})
     assert ask("steps" if route == "effects" else route, verb, typed, rest).code == code
-    assert len(api.asked) == (2 if code else 3)
+    decisions = [asked.path for asked in api.asked if asked.method == "POST"]
+    assert decisions == ([] if code else [f"/v1/{route}/{TWO}/{verb}"])
 
 
 def test_flags_are_read_as_settings_are(ask, api, tmp_path, monkeypatch):

@@ -113,7 +113,8 @@ class World:
     def end_turn(self) -> None:
         calls = TurnSteps()
         calls.tokens[TOKEN] = None
-        self.steps.turn_over(Context(cast("Any", SimpleNamespace(journals={})), b"m" * 16, "a/b", 1), calls, done=True)
+        host = SimpleNamespace(journals={}, undone_effects=None)
+        self.steps.turn_over(Context(cast("Any", host), b"m" * 16, "a/b", 1), calls, done=True)
 
     async def told(self) -> None:
         await until(lambda: not self.steps.busy)
