@@ -204,7 +204,8 @@ class RunCancelling:
 
     def waits_for_effects(self) -> bool:
         sagas = self._state.sagas
-        return not (self._context.is_conversation or (sagas is not None and sagas.open))
+        is_in_saga = sagas is not None and sagas.open
+        return not (self._context.is_conversation or is_in_saga or self._state.may_overtake)
 
     def has_acted(self) -> bool:
         return self._state.has_rejected or bool(side_effects(self._host, self._context.turn_id))
