@@ -311,7 +311,7 @@ RARE_MISTAKES: Final = (
     Mistake("no-await", _forget_await, "Add `await`"),
     Mistake("misspelled-field", _misspell_field, "value(...)", is_deep=True),
     Mistake("unhandled-timer", _set_unhandled_timer, "@handler"),
-    Mistake("send-and-reject", _send_and_reject, "return a reply", finishes_later=True),
+    Mistake("send-and-reject", _send_and_reject, "ctx.commit()", finishes_later=True),
     Mistake("awaited-timer", _await_timer, "Remove `await`", finishes_later=True),
     Mistake("changed-argument", _change_argument, "Return the new value"),
     Mistake("hidden-payee", _hide_payee, "intent="),

@@ -124,7 +124,7 @@ class Mistakes(WorkloadWithoutTotal):
         process.loop.call_later(1, process.scheduler.resume, turn.agent, context=Variables())
 
     def on_dead_letter(self, process: ParticipantProcess, letter: DeadLettered | Stopped | DeadLetter) -> None:
-        if isinstance(letter, DeadLettered):
+        if isinstance(letter, DeadLettered | Stopped):
             self._check_refusal(process, letter.agent, letter.reason)
         else:
             super().on_dead_letter(process, letter)

@@ -54,7 +54,12 @@ class Cashier(Clerk, kind="clerk"):
     @handler
     async def on_bill(self, ctx: Context, bill: Bill) -> str:
         """Pay a bill. The step key prevents a second payment, even if the caller's replay diverges and asks again."""
-        return await ctx.step(self._workload.tools.bill, bill.what, key=bill.what, idempotent=True)
+        try:
+            return await ctx.step(self._workload.tools.bill, bill.what, key=bill.what, idempotent=True)
+        except asyncio.CancelledError:
+            if ctx.cancelled:
+                ctx.write_off()  # a cashier keeps no books
+            raise
 
     @handler
     def on_ping(self, ctx: Context, ping: Ping) -> None:
