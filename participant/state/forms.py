@@ -21,7 +21,7 @@ import msgspec
 from participant.state.encoding.schema import ENCODER, Kind, Schema, check_size, type_name
 from participant.state.encoding.serializers import (
     PickleAllowed,
-    check_pickler,
+    is_of_this_python,
     is_script_class,
     pickle_bytes,
     unpickle,
@@ -332,12 +332,11 @@ class PickleForm:
         agent: str,
         path: str,
     ) -> bytes:
-        """See `Form`. Not unpickled here: that happens when it is read, in a process that was allowed to."""
+        """See `Form`. A pickle of this Python is only unpickled when it is read, in a process that was allowed to."""
         if allowed is None:
             raise Unsavable(agent, path, "cloudpickle", "loading it runs code, so it requires allow_cloudpickle=True")
         data = msgspec.msgpack.decode(payload, type=bytes)
-        check_pickler(data, f"agent {agent}: {path}")
-        return data
+        return data if is_of_this_python(data) else self.restore(data, allowed, agent, path)
 
     def check(self, stored: bytes) -> None:
         """Do nothing, since validating a pickle would run its code."""

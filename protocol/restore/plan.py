@@ -25,10 +25,10 @@ import msgspec
 from protocol.calls import UNDO_FIELD, UNDO_PREFIX
 from protocol.errors import RecoveryError
 from protocol.shards import Shards
-from protocol.values.pickles import pickle_problem
+from protocol.values.pickles import python_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
     from protocol.epochs.manifest import Manifest
     from protocol.offline.reader import EpochReader
@@ -283,8 +283,23 @@ def restore_plan(
         outside=(*(outputs or ())[:LISTED_MAX], *(effects or ())[:LISTED_MAX]),
         outputs_after=None if outputs is None else len(outputs),
         effects_after=None if effects is None else len(effects),
-        notes=tuple(notes),
+        notes=(*notes, *(_unloaded_pickles(known.values(), by_kind) if unfit is None else ())),
     )
+
+
+def _unloaded_pickles(agents: Iterable[SavedAgent], codes: Mapping[str, AgentCode]) -> Iterator[str]:
+    """Name the kinds with pickles of another Python. Only loading them shows whether they need its bytecode."""
+    foreign = set()
+    for agent in agents:
+        kind = agent.id.partition("/")[0]
+        python = codes[kind].python if kind in codes else ""
+        if python and agent.pickled_by and python_of(agent.pickled_by) != python:
+            foreign.add((kind, python_of(agent.pickled_by)))
+    for kind, python in sorted(foreign):
+        yield (
+            f"agents of the kind {kind} have pickles of {python}, which need a migration if they hold a lambda or a "
+            "local class; `cleancut check --allow-cloudpickle` loads them"
+        )
 
 
 def _fate(agent: SavedAgent, code: AgentCode | None) -> AgentFate:
@@ -299,7 +314,6 @@ def _fate(agent: SavedAgent, code: AgentCode | None) -> AgentFate:
         )
     else:
         reason = version_problem(agent.state_version, code.state_version, code.migrations)
-    reason = reason or pickle_problem(agent.pickled_by, code.python)
     fate: Fate = "refused" if reason else "matched"
     if not reason and agent.state_version < code.state_version:
         fate = "migrated"

@@ -12,7 +12,7 @@ from typing import Any
 
 from compat.data.depot.driver import CUSTOMERS, FORGOTTEN, TRAVELLER, Depot, agents_of, steps_of
 from compat.support.cli import run_json
-from compat.support.fixtures import PYTHON, extract_archive
+from compat.support.fixtures import extract_archive
 from compat.support.network import renew_certificates, take_free_ports
 from compat.support.report import Report
 from compat.support.waiting import poll, until
@@ -39,15 +39,12 @@ def check_offline(report: Report, folder: Path, expected: dict[str, Any], label:
 
 def check_idle_agents(report: Report, depot: Depot, expected: dict[str, Any], fills: list[int], label: str) -> None:
     """Check the state reported by the agents that have no pending work."""
-    # cloudpickle data loads only in the Python minor version that wrote it.
-    pickles = ["pickled/one"] if expected["python"] == PYTHON else []
-    actual = depot.read_states("vault/main", "readable/main", *CUSTOMERS[1:], *pickles)
+    actual = depot.read_states("vault/main", "readable/main", *CUSTOMERS[1:], "pickled/one")
     for agent in ("vault/main", "readable/main"):
         report.equal(actual[agent], {"fills": fills, "wrong": []}, f"{label}: the state of {agent}")
     for position, agent in enumerate(CUSTOMERS[1:], 1):
         report.equal(actual[agent], [1000 - position - 1, 1, 0], f"{label}: credit, starts and rings of {agent}")
-    for agent in pickles:
-        report.equal(actual[agent], "deque([(1+2j)], maxlen=5) {'r': range(1, 10, 3)}", f"{label}: pickles")
+    report.equal(actual["pickled/one"], "deque([(1+2j)], maxlen=5) {'r': range(1, 10, 3)}", f"{label}: pickles")
 
 
 def check_final_state(report: Report, depot: Depot, expected: dict[str, Any], label: str) -> None:

@@ -199,7 +199,7 @@ def plain_field(agent: str, name: str, field: SavedField, allowed: PickleAllowed
         if not pickled:
             return arrays.with_arrays(value) if has_arrays else value
         assert allowed is not None, "checked above"
-        return unpickle(value, allowed)
+        return unpickle(value, allowed, migrates=True)
 
     if field.shape != "keyed":
         data = b"".join(field.segments)

@@ -21,7 +21,7 @@ from protocol.epochs.documents import decode_manifest, verify_signature
 from protocol.epochs.endorsements import ENDORSE_HINT
 from protocol.epochs.genuine import GenuineManifests
 from protocol.errors import ConfigError, ObjectCorrupt, RecoveryError
-from protocol.values.pickles import THIS_PYTHON, pickle_problem
+from protocol.values.pickles import THIS_PYTHON, python_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -115,18 +115,12 @@ def pickler() -> str:
     return f"{THIS_PYTHON}, cloudpickle {cloudpickle.__version__}"
 
 
-def check_pickler(data: bytes, what: str) -> None:
-    """Reject a pickle from an incompatible Python. Older pickles end with the STOP opcode (".") and are not checked.
-
-    Raises:
-        RecoveryError: The versions are incompatible. The message names both.
-    """
+def is_of_this_python(data: bytes) -> bool:
+    """Whether this Python has written a pickle. Those of the first release have no trailer, and end with a "."."""
     _, found, written_by = data[-128:].rpartition(_TRAILER)
     if not found or data.endswith(b"."):
-        return
-    problem = pickle_problem(written_by.decode(errors="replace"), THIS_PYTHON)
-    if problem:
-        raise RecoveryError(f"{what} cannot be loaded: {problem}")
+        return False
+    return python_of(written_by.decode(errors="replace")) == THIS_PYTHON
 
 
 def pickle_bytes(value: object, *, names_script_classes: bool = False) -> bytes:
@@ -169,20 +163,31 @@ def _naming_pickler() -> Any:  # noqa: ANN401 - cloudpickle is imported late, an
     return NamingPickler
 
 
-def unpickle(data: bytes, allowed: PickleAllowed, what: str = "state") -> Any:  # noqa: ANN401 - any value
-    """Unpickle stored bytes.
+def unpickle(data: bytes, allowed: PickleAllowed, what: str = "state", *, migrates: bool = False) -> Any:  # noqa: ANN401 - any value
+    """Unpickle stored bytes. Only with `migrates` may the value lack code (`foreign_pickles.MissingCode`).
 
     Raises:
         ObjectCorrupt: The data is not a pickle, or a module that it needs is missing.
-        RecoveryError: An incompatible Python version wrote it.
+        RecoveryError: It needs code that another Python has pickled.
     """
     if type(allowed) is not PickleAllowed:
         raise TypeError("unpickling needs a PickleAllowed")
-    check_pickler(data, what)
+    from participant.state.encoding import foreign_pickles
+
     try:
-        return unpickle_own(data)
+        if is_of_this_python(data):
+            return unpickle_own(data)
+        loaded = foreign_pickles.load(data)
+        if loaded.may_lack_code and not migrates:
+            pickle_bytes(loaded.value, names_script_classes=True)  # it reaches all that the value holds
+    except foreign_pickles.MissingCodeError as error:
+        raise RecoveryError(
+            f"{what} cannot be loaded: {error}, and {THIS_PYTHON} cannot run it. Raise the agent's state_version, with "
+            "a migration that replaces it. The migration gets all data, and a placeholder for each such function"
+        ) from None
     except Exception as error:  # noqa: BLE001 - a pickle may raise anything
         raise ObjectCorrupt("get", "state", f"cloudpickle cannot load it: {error}") from None
+    return loaded.value
 
 
 def unpickle_own(data: bytes) -> Any:  # noqa: ANN401 - any value

@@ -129,15 +129,21 @@ async def test_only_the_turn_that_sets_a_secret_sees_it(serializer, caplog):
         assert "sk-bad" not in caplog.text
 
 
-async def test_a_pickle_of_another_python_is_refused_by_the_restore_and_by_its_check(monkeypatch):
+async def test_only_the_bytecode_of_another_python_is_refused_and_a_plan_says_so(monkeypatch):
     class Rules(Agent, kind="rules", serializer="cloudpickle"):
         rule = value(Any, default=1)
 
+        async def on_start(self, ctx: Context) -> None:
+            self.rule = range(3) if self.name == "data" else lambda: 3
+
     with monkeypatch.context() as patched:
-        patched.setattr(serializers, "THIS_PYTHON", "cpython 3.9")
-        async with Cluster(Rules("a")) as cluster:
+        patched.setattr(serializers, "THIS_PYTHON", "cpython 3.11")
+        async with Cluster(Rules("data"), Rules("code")) as cluster:
+            await cluster.idle()
             await cluster.epoch()
     reader = EpochReader.open(cluster.store, 1)
-    assert "pickled by cpython 3.9, cloudpickle 3." in fate(Rules, reader).reason
-    with pytest.raises(RecoveryError, match=r"rules/a: rule cannot be loaded: it was pickled by cpython 3\.9"):
-        loaded(Rules, reader, "rules/a")
+    assert loaded(Rules, reader, "rules/data").rule == range(3)
+    with pytest.raises(RecoveryError, match=r"rules/code: rule cannot be loaded: the code of .*<lambda>"):
+        loaded(Rules, reader, "rules/code")
+    (note,) = restore_plan(reader.manifest, saved_agents(reader), [Rules.__cleancut_code__()]).notes
+    assert "kind rules have pickles of cpython 3.11" in note
