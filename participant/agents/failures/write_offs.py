@@ -3,6 +3,7 @@
 Rules:
     * A write-off covers what the run has reached, with all that is nested in it. So a replay does not write off the
       later side effects that it already has records of.
+    * After a cancellation, it also covers what the run never reaches, such as a step that failed an earlier attempt.
     * In a step's function, it covers only what is inside that step. It is then recorded in the replay history, since
       a replay does not enter a finished step.
 """
@@ -41,6 +42,7 @@ def write_off(context: Context) -> None:
     calls = top.calls = top.calls or TurnSteps()
     if not context.within:
         calls.written_off = len(calls.reached)
+        calls.writes_off_unreached = context.cancelled
         return
     assert top.run is not None, "it has started the step"
     nesting = _Nesting(top)
@@ -64,6 +66,8 @@ def standing_effects(context: Context, inside: str = "") -> Effects:
         if inside and not nesting.is_inside(position, inside):
             return False
         covering = (position, *(outer for _, outer in nesting.around(position) if outer is not None))
+        if calls.writes_off_unreached and not any(outer in calls.reached for outer in covering):
+            return False
         return not any(outer in by_handler or _WRITTEN_OFF + encode(outer) in recorded for outer in covering)
 
     return {position: effect for position, effect in effects.items() if stands(position)}

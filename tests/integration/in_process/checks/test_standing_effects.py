@@ -643,6 +643,32 @@ async def test_a_payment_that_a_cancellation_leaves_in_doubt_is_listed(site, tmp
     await until(lambda: "has finished pay, and is cancelled" in site.participant.stopped.get(ANN, ""))
 
 
+@pytest.mark.parametrize("pays_in_cleanup", [False, True])
+async def test_a_cleanups_write_off_covers_the_doubt_of_an_earlier_attempt(site, pays_in_cleanup):
+    async def lose_the_answer(token: str) -> None:
+        raise ConnectionError("the connection was reset")
+
+    @program
+    async def buy(_, ctx):
+        try:
+            if ctx.attempt > 1:
+                banks[-1].log.append("waits")
+                await asyncio.Event().wait()
+            await ctx.step(lose_the_answer, idempotent=True)
+        except asyncio.CancelledError:
+            ctx.write_off()
+            if pays_in_cleanup:
+                await paying(ctx)
+            raise
+
+    call = await site.cancel_at_wait(buy)
+    if pays_in_cleanup:
+        assert "has finished pay, and is cancelled" in await site.stop_reason()
+    else:
+        with pytest.raises(CallCancelled):
+            await call
+
+
 async def test_a_payment_that_outlives_a_failed_attempt_is_not_forgotten(site):
     @program
     async def pay_beside_an_outage(agent, ctx):
