@@ -81,9 +81,12 @@ def test_on_nfs_commands_warn_of_stale_listings_and_doctor_names_the_option(cli,
 
 
 USERS = """
-import os, sys
+import os, sys, tempfile
 from protocol.errors import ConfigError
 from protocol.storage import open_store
+# Python imports some modules at their first use, and the other users may not be able to read its folder.
+with tempfile.TemporaryDirectory() as scratch:
+    open_store(scratch, "shop").put("packs/ab/first", b"x")
 os.umask(0o077)
 for user, groups in ((61001, [61000]), (61002, [61000]), (61003, [])):
     os.seteuid(0); os.setgroups(groups); os.setegid(user); os.seteuid(user)

@@ -109,7 +109,14 @@ class Mistakes(WorkloadWithoutTotal):
                     await self._place_orders(process, self._random.pick(_SHOPS))
                     if self._random.chance(1, 3):
                         await process.participant.retry_dead_letters(timeout=_POLL_SECONDS)
+                    await self._resume_corrected(process)
             await asyncio.sleep(_POLL_SECONDS)
+
+    async def _resume_corrected(self, process: ParticipantProcess) -> None:
+        """Both releases share one class, so a stopped shop does not notice its correction by itself."""
+        for agent in list(process.participant.stopped) if process.member else ():
+            if agent.partition("/")[2] in self._releases[process]:
+                await process.participant.resume_agent(agent)
 
     async def _place_orders(self, process: ParticipantProcess, shop: str) -> None:
         """Send a shop all its orders at once, so that they queue."""
