@@ -88,6 +88,8 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The same token may retry this rejection (`participant.agents.calls.retry_point`)."""
     changed: bool | None = None
     """For a calling agent: whether the request has changed anything. None: it has if there is a value."""
+    cleaned_up: bool = False
+    """The request was cancelled, and its handler has acted since. Another run would take undone steps for done."""
 
     @property
     def has_changed(self) -> bool:

@@ -32,9 +32,10 @@ LEFT_OUT: Final = "left out"
 Its value begins with the same words, and is the reason that the caller and the history get."""
 CLEANUP: Final = ("after cancellation", "")
 """The header of messages that a cancelled handler sends to clean up. Cancelling their task does not affect them."""
-REPEATED: Final = ("repeated for a saga", "")
-"""The header of a call that a saga needs again after a rollback, and of the calls that it causes. Cancelling their task
-does not affect them. It means nothing on other messages."""
+SAGA_CALL: Final = "call of a saga"
+"""The header of a request by a saga's action, and of the requests that it causes. Other messages ignore it.
+
+Its value is the incarnation in which the request was sent, or empty if a rollback has made the saga send it again."""
 ENDED: Final = ("ended without cleanup", "")
 """The header of a cancellation that stands for an operator's end of a turn. No handler runs for its message."""
 PRIORITY: Final = "caller priority"
@@ -107,7 +108,7 @@ def labels_in(headers: Headers) -> dict[str, str]:
 
 def visible_headers(headers: Headers) -> dict[str, str]:
     """The headers that a handler sees, and may pass on."""
-    return {name: value for name, value in headers if name not in {CLEANUP[0], REPEATED[0], PRIORITY, RENUMBERED}}
+    return {name: value for name, value in headers if name not in {CLEANUP[0], SAGA_CALL, PRIORITY, RENUMBERED}}
 
 
 def with_added(inherited: Headers, added: Headers) -> Headers:

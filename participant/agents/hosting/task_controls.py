@@ -10,6 +10,8 @@ Rules:
     * A request from another agent is only paused until all participants know of the cancellation. Otherwise its caller
       could receive `CallCancelled` first, and treat that as a failure.
     * What a handler sends while it cleans up after a cancellation is exempt, so that a refund is not cancelled too.
+    * A saga's request that a rollback has brought back is exempt too. Only its caller knows whether it needs the reply
+      again, and otherwise forwards the cancellation.
     * A control for one agent spares the rest of the task, including the calls that others make to that agent. The
       agent's cancelled turn forwards the cancellation to the calls that it awaits, as any turn does.
 """
@@ -23,10 +25,10 @@ from participant.agents.hosting.cancelling import mark_of, new_mark, put_mark
 from protocol.calls import UNDO_PREFIX
 from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
 from protocol.envelope import task_of
-from protocol.headers import CLEANUP, REPEATED
+from protocol.headers import CLEANUP, SAGA_CALL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.hosting.interface import MailboxHost
     from protocol.control.tasks import TaskControl
@@ -42,9 +44,10 @@ class _Skipped(NamedTuple):
 
 
 class TaskControls:
-    """The paused and cancelled tasks, as one participant knows them."""
+    """The paused and cancelled tasks, as one participant knows them. `incarnation` returns its current one."""
 
-    def __init__(self) -> None:
+    def __init__(self, incarnation: Callable[[], int]) -> None:
+        self._incarnation = incarnation
         self.table: dict[str, TaskControl] = {}
         self.blocked: dict[str, _Skipped] = {}
         """Agents with paused messages. They must be scheduled again when a control changes."""
@@ -94,14 +97,18 @@ class TaskControls:
             return ""
         if CLEANUP in message.headers:
             return ""
-        if control.mode == CANCELLED and message.is_call and REPEATED in message.headers:
-            return ""
         is_request = message.is_request
+        if is_request and control.cancels_all and self._is_left_to_its_saga(message):
+            return ""
         if control.agent and (is_request or message.target != control.agent):
             return PAUSED if control.others == PAUSED else ""
         if is_request and not (control.ended_in or token in self._acknowledged):
             return PAUSED
         return control.mode
+
+    def _is_left_to_its_saga(self, request: Envelope) -> bool:
+        sent_in = dict(request.headers).get(SAGA_CALL)
+        return sent_in is not None and sent_in != str(self._incarnation())
 
     def mark(self, host: MailboxHost, message: Envelope) -> bool:
         """Mark a message if its task is cancelled. Returns whether the mark is new."""

@@ -90,7 +90,7 @@ class LocalTasks:
         self._gate = gate
         self._turn_log = turn_log
         self._undoable_kinds = undoable_kinds
-        self._controls = TaskControls()
+        self._controls = TaskControls(lambda: core.machine.incarnation)
 
     def registered(self, table: Mapping[str, TaskControl]) -> None:
         """Take the complete table of controls from a leader, and repeat the open requests."""

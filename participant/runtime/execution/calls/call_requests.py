@@ -42,7 +42,7 @@ from participant.runtime.execution.calls.deadlock_detector import DeadlockDetect
 from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.replay.run import HandlerRun, run_of
-from participant.runtime.execution.sagas.repeated_calls import is_repeated
+from participant.runtime.execution.sagas.repeated_calls import as_repeated, is_repeated, stop_without_reply
 from protocol.calls import (
     AWAIT_END,
     CALL,
@@ -58,7 +58,7 @@ from protocol.calls import (
 )
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep, encode_sent
-from protocol.headers import REPEATED
+from protocol.headers import SAGA_CALL
 from protocol.limits import (
     CALL_SECONDS,
     MESSAGE_BYTES_MAX,
@@ -174,7 +174,7 @@ class CallRequests:
             if call.is_sent:
                 return request
             if is_repeated(run, operation):
-                request = operation.request = _as_repeated(request)
+                request = operation.request = as_repeated(request)
                 operation.is_repeated = call.is_repeated = True
         is_new = _has_never_left(run, request)
         if is_new and run.cancelling.is_deferred and run.cancelling.holds(operation):
@@ -197,7 +197,7 @@ class CallRequests:
     async def _repeat_open_call(
         self, caller: CallingTurn, context: Context, operation: Operation, call: OutgoingCall
     ) -> CallNote:
-        """Get a reply that a saga needs again. Its request is from before the rollback, and can be cancelled."""
+        """Get a reply that a saga needs again. Its request is from before the rollback."""
         request = operation.request
         assert request is not None, "it is a call"
         operation.is_repeated = call.is_repeated = True
@@ -209,11 +209,14 @@ class CallRequests:
 
         note = decode_note(caller.entry(request.type, request.id).result)
         if note.answer is None:
-            run_of(context).cancelling.when_requested(release)
+            if SAGA_CALL not in dict(request.headers):
+                run_of(context).cancelling.when_requested(release)
             await self._wait(caller, self._begin_wait(caller, request, note), None)
             note = decode_note(caller.entry(request.type, request.id).result)
         if note.answer is not None and _lacks_reply(note):
-            self.send(caller, call, context.within, _as_repeated(request), read=False)
+            if note.answer.cleaned_up:
+                raise stop_without_reply(run_of(context), request.target)
+            self.send(caller, call, context.within, as_repeated(request), read=False)
         return decode_note(caller.entry(request.type, request.id).result)
 
     async def _match_earlier_runs(
@@ -418,12 +421,6 @@ def _lacks_reply(note: CallNote) -> bool:
     if note.error or note.read:
         return False
     return answer is None or (answer.reason == CANCELLED and not answer.has_changed)
-
-
-def _as_repeated(request: Envelope) -> Envelope:
-    if REPEATED in request.headers:
-        return request
-    return msgspec.structs.replace(request, headers=(*request.headers, REPEATED))
 
 
 def _is_being_withdrawn(caller: CallingTurn, wait: Wait) -> bool:

@@ -45,6 +45,7 @@ from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.calls.sleeps import Sleeps
 from participant.runtime.execution.replay.pending import PendingResult
 from participant.runtime.execution.replay.run import HandlerRun, is_busy, run_of
+from participant.runtime.execution.sagas.repeated_calls import with_saga_header
 from protocol.calls import (
     AWAIT_END,
     CALL,
@@ -216,7 +217,7 @@ class CallRunner:
     ) -> Coroutine[Any, Any, Any]:
         context = run.context
         request_id = call.assign_id()
-        headers = context.outgoing_headers()
+        headers = with_saga_header(run, context.outgoing_headers())
         if settings.is_compensation and CLEANUP not in headers:
             headers = (*headers, CLEANUP)
         envelope = Envelope(

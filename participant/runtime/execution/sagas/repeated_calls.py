@@ -5,16 +5,46 @@ cancellation now stopped the repeated request, the replay would never come to th
 
 So a request that an earlier run has seen answered is *repeated*: no cancellation reaches it or the calls of its callee,
 and the handler's own cancellation waits for its reply. This holds for all calls of a turn that has a saga.
-A request that was already in flight at the restored epoch is sent once more if a cancellation has dropped it.
+
+The restored epoch may have the request in flight. If its callee were cancelled now, it would undo its own actions, and
+the caller would undo them again. So the requests of an action carry the header `SAGA_CALL`, and after a rollback only
+their caller cancels them. Other calls lack it, because their caller may have stopped waiting. If a cancellation has
+dropped such a request, it is sent once more. If its callee has cleaned up, the reply is gone and the turn stops.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import msgspec
+
+from participant.agents.sagas.stored import decode_action, listed
+from participant.agents.steps.rules import IN_ACTION
+from protocol.headers import SAGA_CALL
+
 if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
+    from protocol.envelope import Envelope
+    from protocol.headers import Headers
+
+
+def with_saga_header(run: HandlerRun, headers: Headers) -> Headers:
+    """Return the headers of a new request, given those that it inherits."""
+    if headers and SAGA_CALL in dict(headers):
+        turn = run.context.host.turn
+        if turn is not None and turn.envelope.is_request:
+            return headers
+        headers = tuple(header for header in headers if header[0] != SAGA_CALL)  # no saga waits for this turn
+    ledger = run.store.ledger
+    if not IN_ACTION.get() or ledger is None:
+        return headers
+    return (*headers, (SAGA_CALL, str(ledger.incarnation())))
+
+
+def as_repeated(request: Envelope) -> Envelope:
+    """Exempt a request that is sent again from the cancellation of its task."""
+    return msgspec.structs.replace(request, headers=tuple((dict(request.headers) | {SAGA_CALL: ""}).items()))
 
 
 def is_repeated(run: HandlerRun, operation: Operation) -> bool:
@@ -30,3 +60,14 @@ def is_repeated(run: HandlerRun, operation: Operation) -> bool:
         if step.position in run.records.earlier.ranks:
             return True
     return False
+
+
+def stop_without_reply(run: HandlerRun, target: str) -> Exception:
+    """Fail a turn whose replay needs the reply of a callee that has been cancelled, and has cleaned up."""
+    actions = map(decode_action, reversed(run.top.history.actions.values()))
+    standing = listed([action.name for action in actions if action.stands]) or "none"
+    agent = run.context.self_id
+    return run.context.fail_turn(
+        f"agent {agent}: after a rollback, its call of {target} was cancelled, so it cannot reach the actions of its "
+        f"saga. These may stand: {standing}. Check each, undo it by hand, and end the turn or drop its dead letter"
+    )

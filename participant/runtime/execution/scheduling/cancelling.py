@@ -370,9 +370,18 @@ class Canceller:
         changed = (
             turn.envelope.is_request and not has_written_off(context) and has_committed_changes(host, context.turn_id)
         )
+        cancellation = run_of(context).cancelling.event if rejected is None else None
+        cleaned_up = cancellation is not None and cancellation.is_cleaning_up
         host.end_calls(context, done=True)
         self._end(
-            host, host.mailbox.popleft(), steps, rejected, retry_steps=retry_steps, report=report, changed=changed
+            host,
+            host.mailbox.popleft(),
+            steps,
+            rejected,
+            retry_steps=retry_steps,
+            report=report,
+            changed=changed,
+            cleaned_up=cleaned_up and turn.envelope.is_request,
         )
 
     def _end(
@@ -387,6 +396,7 @@ class Canceller:
         report: str = "",
         by: str = "",
         changed: bool = False,
+        cleaned_up: bool = False,
     ) -> None:
         from participant.runtime.execution.scheduling import retryable
 
@@ -400,7 +410,7 @@ class Canceller:
         if message.is_call:
             target, request_type = (host.id, "") if message.source == OUTSIDE else (message.source, message.type)
             answer = (
-                Answer(message.id, request_type, reason=skip_reason or CANCELLED)
+                Answer(message.id, request_type, reason=skip_reason or CANCELLED, cleaned_up=cleaned_up)
                 if rejected is None
                 else rejection(message, rejected)
             )
