@@ -6,8 +6,11 @@ import { useState } from "./vendor/hooks.js";
 
 // The limit of one decision.
 const TURNS_MAX = 200;
-/** A parked turn is shown with its step in doubt. */
-export const LISTED_CAUSES = "held,stopped,deadlocked,undone";
+/**
+ * A parked turn is shown with its step in doubt. Across agents, the API lists a waiting turn only if its saga's
+ * compensation keeps failing. For one agent it lists any, and most of those need no operator.
+ */
+export const listedCauses = (agent) => `held,stopped,deadlocked,undone${agent ? "" : ",waiting"}`;
 const ACTIONS = {
   accept: {
     verb: "Accept the new code",
@@ -120,7 +123,7 @@ export function KindButtons({ rows, more }) {
       ${turns.some((turn) => turn.can_accept && turn.cause === "held") && html`
         <${ExitButton} action="accept" query=${{ kind, cause: "held" }} label="Accept for all of ${kind}" />
       `}
-      <${ExitButton} action="end" query=${{ kind, cause: LISTED_CAUSES }} label="End all of ${kind}" />
+      <${ExitButton} action="end" query=${{ kind, cause: listedCauses() }} label="End all of ${kind}" />
     </footer>
   `);
 }

@@ -1,6 +1,6 @@
 // Items that need an operator's decision, with their controls. Used by the overview, agent and search views.
 import { agentPath, appState, request, useApi, v1 } from "./api.js";
-import { ExitButton, KindButtons, LISTED_CAUSES, TurnDetails } from "./exits.js";
+import { ExitButton, KindButtons, listedCauses, TurnDetails } from "./exits.js";
 import { Form, isApproval } from "./form.js";
 import { capitalize, formatArguments, formatDuration, formatNumber, plural } from "./format.js";
 import { jsonText } from "./numbers.js";
@@ -111,8 +111,9 @@ function Question({ row, decide }) {
 }
 
 function StepInDoubt({ row, decide }) {
-  const settle = async (body) => {
-    await decide(["effects", row.token, "settle"], { ...body, attempt: row.attempt });
+  // The value is JSON text, as the form gives it.
+  const settle = async (decision, json = "true") => {
+    await decide(["effects", row.token, "settle"], `{"${decision}":${json},"attempt":${JSON.stringify(row.attempt)}}`);
     return `${row.agent} has your decision on ${row.name}.`;
   };
   const recordedCall = `${row.name}${formatArguments(row.arguments)}`;
@@ -129,7 +130,7 @@ function StepInDoubt({ row, decide }) {
         prompt=${row.waits ? "Make this call now?" : "Allow this call again?"}
         confirmLabel=${row.waits ? "Call it" : "Allow it"}
         danger
-        action=${() => settle({ did_not_happen: true })}
+        action=${() => settle("did_not_happen")}
       >
         <p>${row.agent} will call this ${when}:</p>
         <${Quoted}>${call}<//>
@@ -174,7 +175,7 @@ function StepInDoubt({ row, decide }) {
                 danger
                 prompt="Continue with the recorded result?"
                 confirmLabel="Take it"
-                action=${() => settle({ take_recorded: true })}
+                action=${() => settle("take_recorded")}
               >
                 <p>Nothing is called for this step. ${row.agent} continues with the result of</p>
                 <${Quoted}>${recordedCall}<//>
@@ -189,7 +190,7 @@ function StepInDoubt({ row, decide }) {
               name="result"
               label="It happened"
               confirmation=${confirmation}
-              send=${(json) => settle(`{"result":${json}}`)}
+              send=${(json) => settle("result", json)}
               alternative=${rerunButton}
             />
           `}
@@ -320,14 +321,14 @@ export const Running = ({ row }) => html`
 
 // Questions come last, since there may be so many that nobody would see what is below them.
 const KINDS = [
-  { title: "Steps in doubt", route: "effects", rows: "effects", Row: StepInDoubt, query: { in_doubt: 1 } },
+  { title: "Steps in doubt", route: "effects", rows: "effects", Row: StepInDoubt, query: () => ({ in_doubt: 1 }) },
   {
     title: "Blocked turns",
     route: "blocked-turns",
     rows: "turns",
     Row: BlockedTurn,
     Footer: KindButtons,
-    query: { cause: LISTED_CAUSES },
+    query: (agent) => ({ cause: listedCauses(agent) }),
   },
   { title: "Dead letters", route: "dead-letters", rows: "dead_letters", Row: DeadLetter },
   { title: "Questions", route: "questions", rows: "questions", Row: Question },
@@ -379,8 +380,9 @@ function Rows({ kind: { route, Row }, rows, next }) {
  * route.
  */
 export function Waiting({ agent, only, totals = {}, none, size = Infinity }) {
+  const limit = only ? SEARCH_LIMIT : PAGE_SIZE;
   const lists = KINDS.map(({ route, query }) =>
-    useApi(v1(route, { ...query, agent, limit: only ? SEARCH_LIMIT : PAGE_SIZE, before: currentRoute().query[route] })),
+    useApi(v1(route, { ...query?.(agent), agent, limit, before: currentRoute().query[route] })),
   );
   const cards = KINDS.map((kind, index) => {
     const { data, error } = lists[index];
