@@ -170,6 +170,8 @@ class CallRunner:
         if cancellation is not None and cancellation.is_known_to(asyncio.current_task(run.sequencer.loop)):
             positions.include_cleanup()
             lane += CLEANUP_SUFFIX
+        elif settings.is_compensation and context.cancelled:
+            positions.include_cleanup()  # earlier code may have made the same call by hand
         if run.exact is not None and positions.unclaimed:
             run.history_or_postpone()  # the script must hold a changed call before that fails as diverged
         call = OutgoingCall(run, positions, target, message, lane, settings.diverged, placed=self._in_handler())

@@ -122,7 +122,7 @@ class ExactReplay:
                 await self.request_after_expiry(line, operation)
                 operation.is_early = False
             if self.script.must_wait(line) and (not self.script.seeks_answers or await self._is_new_step(operation)):
-                await self.before(f"continue with {line.name}", operation)
+                await self.before(_continue_with(line), operation)
             return await work()
 
         return after_replay
@@ -241,6 +241,8 @@ class ExactReplay:
         has_recorded = f"has recorded {self._describe(recorded)}"
         keep = f"Keep {recorded.name} under `if not ctx.patched(NAME):`"
         both = "Put the new form under `if ctx.patched(NAME):` and the old one under `else:`"
+        if line is None and wanted == _continue_with(recorded):
+            return f"{has_recorded}, but this code has moved that to another task, or to a saga's compensation. {both}"
         if line is None:
             return f"{has_recorded}, but this code would {wanted} without it. {keep}"
         if departure.is_omitted:
@@ -276,6 +278,10 @@ def is_final(context: Context, error: BaseException | None) -> bool:
     if error is None or rejection_in(error) is not None:
         return True
     return context.cancelled and isinstance(error, asyncio.CancelledError)
+
+
+def _continue_with(line: Line) -> str:
+    return f"continue with {line.name}"
 
 
 def _with_length(line: Line) -> str:
