@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 
 EXTRAS: Final = {
     "redis": ("redis>=6",),
-    "postgres": ("psycopg[binary]>=3.2",),
-    "parquet": ("pyarrow>=17",),
+    "postgres": ("psycopg[binary]>=3.3.6",),
+    "parquet": ("pyarrow>=26",),
     "s3": ("obstore>=0.12",),
     "gcs": ("obstore>=0.12",),
     "azure": ("obstore>=0.12",),
     "hdfs": ("hdfs-native>=0.14",),
-    "kafka": ("confluent-kafka>=2.13",),
-    "avro": ("fastavro>=1.9",),
+    "kafka": ("confluent-kafka>=2.16.2",),
+    "avro": ("fastavro>=1.13",),
     "dask": ("distributed>=2026.3",),
     "opentelemetry": ("opentelemetry-api>=1.30,<2",),
     "langgraph": ("langgraph>=1.2.0,<2",),

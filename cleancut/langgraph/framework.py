@@ -11,7 +11,7 @@ _MODEL: Final = "langchain_core.language_models:BaseChatModel"
 LANGGRAPH: Final = Framework(
     package="langgraph",
     oldest="1.2.0",
-    newest="1.3.6",
+    newest="1.3.7",
     extra="langgraph",
     hooks={
         "langgraph.pregel._runner:run_with_retry": ("task",),

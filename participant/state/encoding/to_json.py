@@ -84,7 +84,7 @@ def _plain_model(model: Any) -> object:
     try:
         return model.model_dump(mode="json", by_alias=True)
     except ValueError:
-        # It may hold an array or a protobuf message. Only this path needs pydantic 2.11, which has `fallback`.
+        # It may hold an array or a protobuf message.
         return model.model_dump(mode="json", by_alias=True, fallback=plain_form)
 
 

@@ -38,7 +38,7 @@ async def serve[Handle](
         handles = await asyncio.gather(*map(start, names))
         for name in names:
             await _waiting[name].wait()
-        if await asyncio.gather(*map(approve, names, handles, strict=False)) != names:
+        if await asyncio.gather(*map(approve, names, handles)) != names:
             raise RuntimeError("a workflow has returned a wrong result")
         _waiting.clear()
         return time.perf_counter() - began
