@@ -103,6 +103,15 @@ jobs:
         if: matrix.name == 'histories' || matrix.name == 'test-all' || matrix.name == 'test-generators'
         uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version-file: simulations/processes/chaos/histories/checker/go.mod
           cache: false
+      - name: Install Node.js, which runs the chat clients
+        uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - name: Install Java, which runs Kafka and OpenAPI Generator
+        uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       - run: ${{ matrix.command }}

@@ -45,6 +45,7 @@ def what_is_missing() -> str:
 
 def fetch_jars() -> None:
     """Fetch Kafka and its dependencies from the repository that Maven is configured for."""
+    # The logger's version is that of Kafka's own slf4j-api.
     maven.fetch(JARS, f"org.apache.kafka:kafka_2.13:{VERSION}", "org.slf4j:slf4j-simple:1.7.36")
 
 

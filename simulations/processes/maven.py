@@ -14,7 +14,7 @@ _PROJECT: Final = (
     "<version>1</version><dependencies>{}</dependencies></project>"
 )
 _DEPENDENCY: Final = "<dependency><groupId>{}</groupId><artifactId>{}</artifactId><version>{}</version></dependency>"
-_COPY_JARS: Final = "org.apache.maven.plugins:maven-dependency-plugin:2.8:copy-dependencies"
+_COPY_JARS: Final = "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies"
 
 
 def fetch(target: Path, *artifacts: str) -> None:
