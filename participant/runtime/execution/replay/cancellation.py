@@ -27,6 +27,7 @@ cancelled (`participant.runtime.execution.sagas.repeated_calls`).
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeGuard, cast
 
 from participant.agents.failures.side_effects import side_effects
@@ -218,6 +219,8 @@ class RunCancelling:
         state = self._state
         if state.has_returned and self.stands():
             return True
+        if state.commits_preparing and (self.has_acted() or self.continued_after_commit()):
+            return True
         if state.is_blocking and not state.sequencer.calls and self.has_acted():
             return True  # its thread has no wait but its calls
         return any(map(self._acts, self._own_calls()))
@@ -238,6 +241,16 @@ class RunCancelling:
             return True
         step = operation.step
         return operation.awaits_callee or (step is not None and not step.pausing)
+
+    @contextmanager
+    def preparing_commit(self) -> Iterator[None]:
+        """Mark the waits before a commit. If it books a side effect, they are no point at which to be cancelled."""
+        self._state.commits_preparing += 1
+        try:
+            yield
+        finally:
+            self._state.commits_preparing -= 1
+            self.review()
 
     def review(self) -> None:
         """Have the machine ask again whether a side effect is running. Call this when one may have stopped."""

@@ -70,6 +70,8 @@ class RunState:
         """Whether a workflow's function has raised a rejection, which is about to be saved."""
         self.has_returned = False
         """Whether the handler has returned, and only the end of its turn is left."""
+        self.commits_preparing = 0
+        """How many of its tasks are in ``ctx.commit()``, and wait for something that must precede the commit."""
         self.has_late_results = False
         """Whether a step's result has become known only after the handler had ended."""
         self.is_dropped = False

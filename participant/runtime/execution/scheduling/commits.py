@@ -106,9 +106,10 @@ class Commits:
         # A handler that has restarted after a commit gets the more specific errors below.
         if has_sends(context) and (context.has_read_committed or not run.restarted):
             await self._replacements.before_sends(context)
-        await given_up.before_commit(context)
-        if context.sends:
-            await run.store.record_beginning()
+        with run.cancelling.preparing_commit():
+            await given_up.before_commit(context)
+            if context.sends:
+                await run.store.record_beginning()
         while True:
             try:
                 unmatched = await self._with_files(context, run, passed)

@@ -695,7 +695,7 @@ class Dispatcher:
                     if state.facts
                     else Course(token=do.token)
                 )
-        if existing is not None and not (existing.unwanted or (existing.late and call.idempotent)):
+        if existing is not None and not (existing.unwanted or (existing.late and _may_hedge(state.run, call))):
             # The agent may have been renamed since the step began.
             existing.agent = agent
             existing.elsewhere = False
@@ -978,6 +978,12 @@ class Dispatcher:
         if step.unwanted and not (context.closed and run_of(context).ended_uncommitted):
             self._running.stop(step)
         step.unwanted = False
+
+
+def _may_hedge(run: HandlerRun, call: StepCall) -> bool:
+    """Whether a step that hangs may be called a second time. A cancellation waits only for the running attempt."""
+    is_last_attempt = run.cancelling.is_deferred and not (call.repeatable or run.top.finishes_compensations)
+    return call.idempotent and not is_last_attempt
 
 
 def _is_first_execution(state: _CallState, do: Do) -> bool:

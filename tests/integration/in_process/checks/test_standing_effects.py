@@ -511,6 +511,25 @@ async def test_a_cancelled_batch_commits_its_running_payment_and_starts_no_other
     assert (await site.balance(), site.bank.log) == (0, ["asked 100", "paid 100"])
 
 
+async def test_a_commit_that_waits_for_a_given_up_payment_precedes_the_cancellation(site):
+    @program
+    async def book_anyway(agent, ctx):
+        payment = asyncio.ensure_future(paying(ctx))
+        await until(lambda: banks[-1].log)
+        payment.cancel()
+        agent.balance -= 100
+        banks[-1].log.append("waits")
+        await ctx.commit()
+        await ctx.sleep("1h")
+
+    site.bank.is_open.clear()
+    call = await site.cancel_at_wait(book_anyway)
+    site.bank.is_open.set()
+    await until(lambda: call.done() or site.participant.stopped)
+    assert not site.participant.stopped
+    assert (await site.balance(), site.bank.total) == (0, 100)
+
+
 async def test_a_cancelled_step_starts_no_further_step_inside_it(site):
     async def pay_both() -> None:
         await check_out(100)
