@@ -159,6 +159,7 @@ class Calls(WorkloadWithoutTotal):
 
     messages: ClassVar[tuple[type, ...]] = (Draw, Round)
     has_external_effects: ClassVar[bool] = True
+    may_differ_in_replay = True  # a client may be gone, or be switched off
     kinds: ClassVar[tuple[type[Agent], ...]] = (Client, Counter)
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:

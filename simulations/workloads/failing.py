@@ -113,6 +113,7 @@ class Failing(WorkloadWithoutTotal):
 
     messages: ClassVar[tuple[type, ...]] = (Job, Due)
     has_external_effects: ClassVar[bool] = True
+    may_differ_in_replay = True  # a worker may be switched off, and the operator may not retry a letter again
     kinds: ClassVar[tuple[type[Agent], ...]] = tuple(_KINDS.values())
 
     def __init__(self, options: Options, targets: dict[str, tuple[str, ...]]) -> None:

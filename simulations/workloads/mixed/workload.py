@@ -74,8 +74,10 @@ class Mixed(SameWay):
         self.tools = Bank(cluster, self.oracle)
         self.people = People(self.options.seed, self.oracle)
         self.desks = [f"{Desk.kind}/{name}" for name in names_of(self.options)]
-        self.write_seconds = 2 * self._outside.there_ns / SECOND
-        """The longest that a write of the shared effect ledger takes."""
+        # A database's write may follow another one, and each takes up to one and a half times `store_ns`.
+        database_ns = 3 * self.options.store_ns if self.options.database else 0
+        self.write_seconds = max(2 * self._outside.there_ns, database_ns) / SECOND
+        """The longest that a write of the shared effect ledger takes, apart from stragglers."""
         self._at_a_fee: set[bytes] = set()
         """Messages whose turns have waited for a decision about a fee."""
         self.code = Releases(cluster)
