@@ -10,7 +10,7 @@ _MODEL: Final = "langchain_core.language_models:BaseChatModel"
 
 LANGGRAPH: Final = Framework(
     package="langgraph",
-    oldest="1.2.0",
+    oldest="1.2.4",
     newest="1.3.7",
     extra="langgraph",
     hooks={

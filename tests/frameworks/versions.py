@@ -28,7 +28,7 @@ USED_BY_PROGRAMS = {
 WITH_OLDEST_LANGGRAPH = ("langchain-core==1.4.0", "langgraph-checkpoint==4.1.0", "langgraph-prebuilt==1.1.0")
 SKIPPED_ON_OLDEST = {
     "message_that_a_tool_enqueues": "pydantic-ai 2.68 refuses ctx.enqueue() in any durable engine",
-    "deep_default_back_end": "LangGraph 1.2.0 alone reorders the results of parallel tools between messages",
+    "deep_default_back_end": "LangGraph 1.2 alone reorders the results of parallel tools between messages",
 }
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
