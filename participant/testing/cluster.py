@@ -598,6 +598,7 @@ class Cluster(UndoMethods):
             await self._idle()
             number = (await self.epoch(QUIET_WANTED)).number
             if not (work := work_in(self.store, read_outline(self.store, number), timers=timers).left):
+                await self._idle()  # this epoch may have released outputs
                 return number
             if passed >= timeout:
                 raise TimeoutError(f"the agents still have pending work after {timeout} s: {'; '.join(work)}")

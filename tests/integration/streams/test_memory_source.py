@@ -92,6 +92,12 @@ async def test_restore_with_a_route_that_reads_more_records_repeats_nothing(batc
         await cluster.retry_dead_letters()
         await cluster.wait_quiet()
         await cluster.restore(None)
+        await cluster.advance(15)
+        # A record that was skipped could spend the money of the payment behind it, so an operator decides.
+        blocked = await cluster.client.blocked_turns(cause="undone")
+        assert len(blocked) == (mistake is None and not batch)
+        for turn in blocked:
+            await cluster.client.accept_code(turn)
         await cluster.wait_quiet()
         assert PAID == cluster.sinks["receipts"].values == [0, 2, 1]
         assert sorted(cluster["account/ann"].numbers) == [0, 1, 2]

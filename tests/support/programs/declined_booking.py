@@ -43,6 +43,7 @@ class Guest(Agent, kind="guest"):
             self.seats += take.seats
             await ctx.call("hall/main", take)
             await ctx.call("hall/main", Take(-take.seats))
+            ctx.write_off()
             raise Rejected("declined")
 
 

@@ -289,7 +289,7 @@ async def test_a_commit_in_the_middle_of_another_task_fails_the_turn(tmp_path):
     assert "another task of its turn is still running after step pay" in reason
 
 
-async def test_abandoned_step_neither_blocks_a_commit_nor_matches_a_later_step(tmp_path):
+async def test_abandoned_step_does_not_match_a_step_after_a_commit(tmp_path):
     async def slow():
         World.done.append("begun")
         number = len(World.done)
@@ -299,8 +299,8 @@ async def test_abandoned_step_neither_blocks_a_commit_nor_matches_a_later_step(t
     async def body(_agent, ctx):
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(ctx.step(slow, idempotent=True), 0.05)
-        await ctx.commit()
         World.gate.set()
+        await ctx.commit()
         return await ctx.step(slow, idempotent=True)
 
     assert (await run(body, tmp_path))["results"] == ["2"]

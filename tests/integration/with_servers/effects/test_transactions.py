@@ -69,13 +69,14 @@ class Books:
 
     def script(self, *statements):
         """Return a transaction that executes statements, and returns the first value of the last."""
+        prepare = self._statement  # a step that is bound to `self` would be bound to the engine
 
         def run(connection) -> str:
-            cursors = [connection.execute(self._statement(statement)) for statement in statements]
+            cursors = [connection.execute(prepare(statement)) for statement in statements]
             return str(cursors[-1].fetchone()[0])
 
         async def run_async(connection) -> str:
-            cursors = [await connection.execute(self._statement(statement)) for statement in statements]
+            cursors = [await connection.execute(prepare(statement)) for statement in statements]
             return str((await resolved(cursors[-1].fetchone()))[0])
 
         return transaction(self.target)(run_async if self._is_async else run)

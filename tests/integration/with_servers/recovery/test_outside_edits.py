@@ -124,7 +124,9 @@ async def test_an_undone_commit_does_not_stand_in_for_a_commit_of_other_content(
     async with start(kind) as team:
         await do(team, "echo first try > a", commit)
         await team.undo(ANN)
-        await do(team, "echo second try > a", commit, timeout=20)
+        await team.send(ANN, Script(["echo second try > a", commit]))
+        await team.idle()
+        await team.settle(*parked(team), DidNotHappen())
         assert await do(team, "git show HEAD:a") == "second try\n"
 
 
@@ -133,7 +135,13 @@ async def test_commits_that_an_undo_kept_are_not_repeated(repository):
     async with start(Shared) as team:
         await do(team, *lines)
         await team.undo(ANN)
-        assert await do(team, *lines, "git status -s; git log --format=%s", timeout=20) == "second\nfirst\n"
+        await team.send(ANN, Script(lines))
+        await team.idle()
+        # The kept commit has changed the files, so a person says what each step has done.
+        while tokens := parked(team):
+            await team.settle(*tokens, Happened(""))
+            await team.idle()
+        assert await do(team, "git status -s; git log --format=%s", timeout=20) == "second\nfirst\n"
 
 
 @both_kinds
