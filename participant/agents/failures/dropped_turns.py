@@ -44,10 +44,11 @@ def applies_to(turn: Turn) -> bool:
     has_own_rules = turn.envelope.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
     if has_own_rules or context.is_workflow or context.is_conversation:
         return False
-    return not (why_left_out(turn.envelope) or _is_cancelled_by_undo(turn))
+    return not (why_left_out(turn.envelope) or is_cancelled_by_undo(turn))
 
 
-def _is_cancelled_by_undo(turn: Turn) -> bool:
+def is_cancelled_by_undo(turn: Turn) -> bool:
+    """Whether an undo has cancelled this turn, and waits behind it."""
     host = turn.context.host
     if host.undo is None or mark_of(host, turn.envelope) is None:
         return False

@@ -30,6 +30,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TypeGuard, cast
 
+from participant.agents.failures.dropped_turns import is_cancelled_by_undo
 from participant.agents.failures.side_effects import side_effects
 from participant.agents.hosting.cancelling import CANCELLATION, later_turns
 from participant.agents.replay.events import CancellationRequested, NestedRuns
@@ -206,7 +207,11 @@ class RunCancelling:
     def waits_for_effects(self) -> bool:
         sagas = self._state.sagas
         is_in_saga = sagas is not None and sagas.open
-        return not (self._context.is_conversation or is_in_saga or self._state.may_overtake)
+        if self._context.is_conversation or is_in_saga or self._state.may_overtake:
+            return False
+        # An undo would revert whatever the handler books, and remembers the step itself.
+        turn = self._context.host.turn
+        return turn is None or not is_cancelled_by_undo(turn)
 
     def has_acted(self) -> bool:
         return self._state.has_rejected or bool(side_effects(self._host, self._context.turn_id))
