@@ -31,9 +31,9 @@ def warn_if_outdated(host: AgentHost) -> None:
         if timer.set_by.startswith(BY_START) and timer.set_by != BY_START + start_digest(cls):
             _warned.add(cls)
             mistake = (
-                f"on_start has changed, but runs only once: agent {host.id} keeps the schedule {timer.key!r} as "
-                f"{format_schedule(timer.schedule)!r}, and others may too. To make the schedule follow the code, "
-                f"declare it on the class: name = every(..., key={timer.key!r})"
+                f"on_start has changed, or Python has. It runs only once, so agent {host.id} keeps the schedule "
+                f"{timer.key!r} as {format_schedule(timer.schedule)!r}, and others may too. To make the schedule "
+                f"follow the code, declare it on the class: name = every(..., key={timer.key!r})"
             )
             log.warning("%s", mistake, extra=ABOUT_PROGRAM)
             host.state.mistakes.alert(checks.OUTDATED_SCHEDULE, host.id, mistake)

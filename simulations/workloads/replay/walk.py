@@ -160,7 +160,7 @@ class Walk:
             return await asyncio.gather(*tasks)
 
     async def _group(self, node: Node, given: str) -> object:
-        # Use a child task: before Python 3.13 a failing group leaves its caller marked as cancelled, breaking timeouts.
+        # A failing group cancels the task that has opened it, so it gets a task of its own.
         async with _tasks([self._in_group(node, given)]) as (task,):
             return await task
 
