@@ -45,16 +45,21 @@ class _Forms(PlainForms):
     """A state encoding that omits the balance, which migrations change. The workload's oracle checks it instead."""
 
     def stored(self, fields: dict[str, Any]) -> bytes:
-        return super().stored({name: field for name, field in fields.items() if name != "balance"})
+        return super().stored(_compared(fields))
 
     def of(self, agent: Agent) -> bytes:
-        return msgspec.msgpack.encode({name: field for name, field in agent_fields(agent).items() if name != "balance"})
+        return msgspec.msgpack.encode(_compared(agent_fields(agent)))
 
     def at_cut(self, host: AgentHost) -> bytes:
         # No migration here awaits, so only one that has raised becomes a message.
         if any(message.type == MIGRATION_TYPE for message, _ in host.unhandled()):
             raise Violation("P5", f"an agent was assigned to code that cannot load it: {host.id}")
         return super().at_cut(host)
+
+
+def _compared(fields: dict[str, Any]) -> dict[str, Any]:
+    # An agent that is moved without its class lacks the keyed fields that no turn has written. They load as empty.
+    return {name: field for name, field in fields.items() if name != "balance" and field not in ([], {})}
 
 
 class Mixed(SameWay):
