@@ -449,9 +449,13 @@ class ReplayHistory:
         """Record that the handler has stopped waiting for a side effect, as for the loser of a race."""
         self.record_read(_ABANDONED + encode(step), b"")
 
+    def was_abandoned(self, step: Position) -> bool:
+        """Whether any run has stopped waiting for this side effect."""
+        return _ABANDONED + encode(step) in self.reads
+
     def may_abandon_again(self, step: Position) -> bool:
         """Whether the event at which an earlier run gave this step up may still be ahead."""
-        return bool(self.ahead) and step not in self.ahead and _ABANDONED + encode(step) in self.reads
+        return bool(self.ahead) and step not in self.ahead and self.was_abandoned(step)
 
     def record_outdated(self, step: Position) -> None:
         """Record that a ``repeatable`` step with other arguments has run in this one's place."""

@@ -305,12 +305,17 @@ class StepRunner(Part):
         if not done or self._closed:
             return
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
-        if context.host.undone_effects is not None:
+        given_up: list[Entry] = []
+        if (undone := context.host.undone_effects) is not None:
+            given_up = [] if run is None else self.undone.given_up_again(run)
+            for entry in given_up:
+                undone.discard(entry)  # or a later, equal step would take its result
+                calls.tokens[entry.token] = None
             self.undone.turn_closes(context, calls.tokens)
         history = run.history if run is not None and run.store.in_ledger else None
         if calls.tokens or history is not None:
             # If the newest epoch has not cut here yet, the entry is kept for one epoch longer than needed.
-            self.spawn(self._close_turn(context, calls, history, self._epoch(), self._fence().incarnation))
+            self.spawn(self._close_turn(context, calls, history, given_up, self._epoch(), self._fence()))
 
     async def prepare_end(self, host: AgentHost) -> None:
         """Keep other turns from the entries of the turn that an operator is about to end, also after a crash."""
@@ -839,14 +844,23 @@ class StepRunner(Part):
             self.questions.withdraw_orphans(host)
 
     async def _close_turn(
-        self, context: Context, calls: TurnSteps, history: ReplayHistory | None, after: int, incarnation: int
+        self,
+        context: Context,
+        calls: TurnSteps,
+        history: ReplayHistory | None,
+        given_up: list[Entry],
+        after: int,
+        ended_under: FencingToken,
     ) -> None:
         """Tell the ledger that a turn has ended, unless the cluster was rolled back meanwhile.
 
         After a rollback the turn may run again. If its entries were closed in the later incarnation, they would be
         deleted with the old epochs, and the turn would do its steps once more.
         """
+        incarnation = ended_under.incarnation
         tokens = tuple(calls.tokens)
+        if given_up:
+            await self.tokens.reclaim_entries(context.host, given_up, after, ended_under)
         if history is not None:
             tokens += tuple(
                 await self.histories.close(context, history, lambda: self._fence().incarnation == incarnation)

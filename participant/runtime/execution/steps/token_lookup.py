@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.persistence.ledgers.view import LedgerView
+    from protocol.outputs.output import FencingToken
     from protocol.shards import Shards
 
 _WRITE_BATCH: Final = 128
@@ -305,10 +306,19 @@ class TokenLookup:
         Otherwise a later turn with an equal call would take such a result, and skip its own side effect.
         """
         undone = host.undone_effects
-        fence = self._ledger.fence()
-        for entry in [] if undone is None else list(filter(undone.is_unassigned, undone.of_turn(turn_id))):
-            position_id = entry.assignments[-1].token
-            place = Place(position_id, host.id, turn_id, epoch, fence.participant, fence.incarnation, fence.session)
+        if undone is not None:
+            entries = list(filter(undone.is_unassigned, undone.of_turn(turn_id)))
+            await self.reclaim_entries(host, entries, epoch, self._ledger.fence())
+
+    async def reclaim_entries(self, host: AgentHost, entries: Iterable[Entry], epoch: int, fence: FencingToken) -> None:
+        """Like `reclaim`, for these entries. It stops at a rollback, since the turn may then run again."""
+        for entry in entries:
+            if self._ledger.fence().incarnation != fence.incarnation:
+                return
+            last = entry.assignments[-1]
+            place = Place(
+                last.token, host.id, last.message_id, epoch, fence.participant, fence.incarnation, fence.session
+            )
             await self._record_positions(entry.token, entry.placed(place))
 
     async def _record_positions(self, token: str, places: tuple[Place, ...]) -> None:

@@ -233,6 +233,25 @@ class UndoneWatch:
         if work is not None and work.stops_commit(turn, handler_continues=handler_continues):
             raise SetAside(turn.context.self_id)
 
+    def given_up_again(self, run: HandlerRun) -> list[Entry]:
+        """Return the undone side effects that an ending turn has given up before it could reach their entries.
+
+        A replay is faster than its first run, so the loser of a race may be cancelled that early. The state lacks
+        nothing then, since the first run has not used the result either.
+        """
+        context = run.context
+        watched = self._watched.get(context.self_id)
+        if watched is None or run.sequencer.history is None:
+            return []
+        is_due = watched.work.is_due(context.host, context.turn_id)
+        tokens = {
+            token
+            for position, token in run.records.step_ids.items()
+            if run.history.was_abandoned(position) and (is_due or position not in run.records.matcher.unmatched)
+        }
+        entries = (entry for entry in watched.undone.of_turn(context.turn_id) if entry.token in tokens)
+        return list(filter(watched.undone.is_unassigned, entries))
+
     def turn_closes(self, context: Context, tokens: dict[str, None]) -> None:
         """Account for the entries that a turn is about to close. It may have replayed an error without its entry.
 

@@ -310,6 +310,39 @@ async def test_a_schedule_that_pays_continues_after_a_rollback(cluster_of, elaps
         await assert_nothing_is_blocked(cluster)
 
 
+async def test_a_payment_that_the_replay_gives_up_sooner_blocks_nothing_and_serves_no_other_turn(cluster_of):
+    has_begun = asyncio.Event()
+
+    async def pay_slowly(cents: int, *, token: str) -> None:
+        has_begun.set()
+        await asyncio.sleep(0.01)
+        WORLD.payments[token] = cents
+
+    class Impatient(Agent, kind="account"):
+        withdrawals = value(int, default=0)
+
+        @handler
+        async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+            self.withdrawals += 1
+            payment = asyncio.ensure_future(ctx.step(pay_slowly, order.cents))
+            if order.payee == "first":
+                await has_begun.wait()  # a replay does not wait here, so it never starts the step
+                payment.cancel()
+                await ctx.step(mail, "given up", idempotent=True)
+            else:
+                await payment
+
+    async with cluster_of(Impatient) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"))
+        await roll_back(cluster, epoch)
+        await cluster.advance("2s")
+        await dispatch(cluster, second=Withdraw("second"))
+        await assert_nothing_is_blocked(cluster)
+        assert cluster[ANN].withdrawals == 2
+    assert WORLD.paid == 200
+
+
 async def test_the_steps_of_on_restored_block_nothing(cluster_of):
     class Session(Account, kind="account"):
         async def on_restored(self, ctx: Context, restoration) -> None:
