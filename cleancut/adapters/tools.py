@@ -99,6 +99,8 @@ class ToolRules:
         """The marks that `of` has found on `cleancut.limited` functions, by tool name."""
         self.read_only: dict[str, bool] = {}
         """Whether the hints that `of` was given declare a tool read-only, by tool name."""
+        self.only_files: dict[str, bool] = {}
+        """Whether the adapter knows that a tool acts on nothing but the agent's workspace, by tool name."""
 
     def of(self, name: str, function: object = None, *, harmless: bool = False, hints: object = None) -> CutOff:
         """Return a tool's rule. Pass it to `tool_step` unchanged.
@@ -207,6 +209,7 @@ class _Call(Work):
         self._rules = rules or _RULES.get() or ToolRules()
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self.spec.no_files = self._rules.read_only.get(name, False)
+        self.spec.only_files = isinstance(cut_off, _DefaultRule) and self._rules.only_files.get(name, False)
         self._handled_errors: list[BaseException] = []
         self._is_in_chat = TOOL_RUNS.get() is not None
         if (call := OPEN_CALL.get()) is not None:

@@ -39,15 +39,17 @@ def _in_workspace(backend: Any) -> Path | None:
     return folder
 
 
-def is_saved(backend: Any) -> bool:
+def is_saved(backend: Any, *, may_be_shared: bool = False) -> bool:
     """Whether everything that file tools write through this backend is saved as the current agent's state."""
     if type(backend).__name__ == "CompositeBackend":
         parts = backend.default, *backend.routes.values()
-        return all(type(part).__name__ == "StateBackend" or is_saved(part) for part in parts)
+        return all(is_saved(part, may_be_shared=may_be_shared) for part in parts)
     folder = _in_workspace(backend) if hasattr(backend, "__dict__") else None
     host: Any = getattr(TURN_CONTEXT.get(), "host", None)
     # In a shared folder an interrupted edit is not reverted, so it must not be repeated.
-    confined = folder is not None and backend.virtual_mode and not host.files.manager.is_shared(folder)
+    confined = (
+        folder is not None and backend.virtual_mode and (may_be_shared or not host.files.manager.is_shared(folder))
+    )
     return bool(confined) or type(backend).__name__ == "StateBackend"
 
 

@@ -29,10 +29,21 @@ _SHELLS: Final = {"deepagents.middleware.filesystem", "langchain.agents.middlewa
 def _is_harmless(name: str, function: FunctionType) -> bool:
     if any(str(function.__module__).startswith(package) and name in names for package, names in _KNOWN.items()):
         return True
-    if function.__module__ == "deepagents.middleware.filesystem":
-        backend = getattr(inspect.getclosurevars(function).nonlocals.get("self"), "backend", None)
+    if (backend := _backend_of(function)) is not None:
         return type(backend).__name__ == "StateBackend" if name == "execute" else is_saved(backend)
     return False
+
+
+def _backend_of(function: object) -> Any:
+    """Return the backend of a file tool or the shell of deepagents, and None for any other function."""
+    if not isinstance(function, FunctionType) or function.__module__ != "deepagents.middleware.filesystem":
+        return None
+    return getattr(inspect.getclosurevars(function).nonlocals.get("self"), "backend", None)
+
+
+def _edits_only_workspace(name: str, function: object) -> bool:
+    backend = _backend_of(function)
+    return backend is not None and name != "execute" and is_saved(backend, may_be_shared=True)
 
 
 def shared_by(tool: Any, channels: Iterable[str]) -> set[str]:
@@ -76,4 +87,8 @@ def rule_of(tool: Any, rules: ToolRules, *, blocks: bool = False) -> CutOff:
     )
     if harmless and tool.name in _READ_ONLY:
         hints = {"readOnlyHint": True}
+    if not harmless:
+        # Two agents of one run may have different tools of the same name.
+        only_files = _edits_only_workspace(tool.name, function)
+        rules.only_files[tool.name] = rules.only_files.get(tool.name, True) and only_files
     return rules.of(tool.name, function, harmless=harmless, hints=hints)

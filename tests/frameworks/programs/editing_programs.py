@@ -97,7 +97,7 @@ async def edit_messages(folder, count, shared):
         graph,
         workspace=workspace("./project", shared=shared),
         undo=50,
-        cut_off=RULES | {"write_file": "repeat"},
+        cut_off=RULES,
     )
     async with Participant(hosts=[coder], folder=folder) as team:
         app = chat.ai_sdk("coder", team.client, conversation=lambda _, chat_id: chat_id, revert_files=True)

@@ -71,7 +71,8 @@ async def take_undone(
 
 def _may_run_again(context: Context, call: StepCall) -> bool:
     """Only a declaration tells a build that saves its output from a payment that reads an invoice."""
-    if call.harmless or spec_of(call.function).no_files:
+    spec = spec_of(call.function)
+    if call.harmless or spec.no_files or spec.only_files:
         return True
     mistake = f"step {plain_name(call.name)} of {context.self_id} runs again after an undo, for other files"
     return context.waives(checks.CHANGED_FILES, mistake)
