@@ -11,7 +11,7 @@ from participant.agents.context import Context
 from participant.agents.replay.history import Standing
 from participant.agents.steps.changed_arguments import with_argument_watch
 from participant.agents.steps.heuristics.forms import PRIMITIVES
-from participant.agents.steps.rules import IN_STEP, INNER
+from participant.agents.steps.rules import IN_STEP, INNER, refuse_in_step
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch, describe_change
 from participant.state.warn_once import warn_once
@@ -35,11 +35,14 @@ class _OnlyStreams:
     def __init__(self, context: Context, step: str) -> None:
         self.stream = context.stream
         self.blocking = self
+        self._agent = context.self_id
         self._step = step
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
+        if name in {"step", "call", "ask"}:
+            refuse_in_step(self._agent, f"current().{name}")
         raise LocalProtocolError(
             f"current().{name} inside of step {self._step}: a finished step does not run again, so what it sent "
             "would be lost after a crash; give the function what it needs as arguments"

@@ -21,6 +21,7 @@ from participant.agents.steps.nested import top_of
 from participant.agents.steps.options import ONE_ATTEMPT
 from participant.agents.steps.rules import Parking
 from participant.agents.steps.spec import NO_SPEC, spec_of
+from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
@@ -30,6 +31,27 @@ HOW_TO_CATCH: Final = (
     "To let the handler catch such an error, pass repeatable=True for a read, raise StepFailed for a refusal, or "
     "accept the unknown outcome with retry=Retry(attempts=1)"
 )
+_REFUSAL: Final = f"{LocalProtocolError.__name__}: "
+
+
+def describe_doubt(error: str) -> str:
+    """Continue a sentence that begins with a step's name. `error` is the recorded text of what the step has raised."""
+    if is_refusal(error):
+        refusal = error.removeprefix(_REFUSAL)
+        return f"may have acted before Cleancut refused a call inside it, which did not happen: {refusal}"
+    return f"raised {error}"
+
+
+def advise_on_doubt(context: Context, step: StepCall, error: str) -> str:
+    """Say how the program can avoid the doubt that this recorded error has caused. "": it cannot."""
+    if is_refusal(error):
+        return "Deploy that correction first. An idempotent step then continues by itself, and any other needs settling"
+    return HOW_TO_CATCH if hides_errors(context, step) else ""
+
+
+def is_refusal(error: str) -> bool:
+    """Whether a recorded error is Cleancut's own, and so names its remedy. This chooses only the wording."""
+    return error.startswith(_REFUSAL)
 
 
 def hides_errors(context: Context, step: StepCall) -> bool:
