@@ -60,7 +60,10 @@ class Outcome(msgspec.Struct, frozen=True):
     def problem(self, agent: str) -> str:
         """Explain why there is no result yet."""
         if self.state == FAILED:
-            return f"workflow {agent} has failed: {self.reason}. Fix the cause, then `cleancut task retry {self.task}`"
+            return (
+                f"workflow {agent} has failed: {self.reason}. Fix the cause, then `cleancut task retry {self.task}`, "
+                f"or `cleancut dead-letters retry --agent {agent}` if that task is cancelled"
+            )
         if self.state == RUNNING:
             return f"workflow {agent} was being retried. Retry this message, too"
         return f"workflow {agent} has not been started, or has ended and was forgotten"

@@ -165,7 +165,7 @@ class TaskFailure(JsonStruct):
 
 
 class TaskEffect(JsonStruct):
-    """A step or output of a cancelled task. The cancellation has not undone it."""
+    """A side effect or output of a cancelled task. The cancellation has not undone it."""
 
     agent: str
     """The agent that made it."""
@@ -261,7 +261,7 @@ class TaskStatus(JsonStruct, kw_only=True):
     failures: list[TaskFailure] = []
     """Up to 100 of its failed messages with their reasons, first those that can be retried."""
     effects: list[TaskEffect] = []
-    """After a cancellation: up to 100 of its steps and outputs, first those of interrupted turns."""
+    """After a cancellation: up to 100 of its side effects and outputs, first those of interrupted turns."""
     effect_counts: dict[str, int] = {}
     """After a cancellation: how many of these there are in all, by name."""
     deleted_timers: list[DeletedTimer] = []

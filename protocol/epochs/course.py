@@ -34,6 +34,8 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     """The step id, while the step has no outcome."""
     claim: bytes = b""
     """The newest claim whose executions are all counted in `runs`."""
+    repeatable: bool = False
+    """The step is declared `repeatable`, so it is no side effect. Always False below data format 8."""
 
     def __hash__(self) -> int:
         """Dead letters are hashed with their steps. This is safe because a finished step's course never changes."""
@@ -41,11 +43,11 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
 
     def final(self) -> Course:
         """Return a copy without the fields that are only needed to keep counting runs."""
-        return Course(self.how, self.incarnation, self.runs, self.exact, self.by, self.decision)
+        return msgspec.structs.replace(self, token="", claim=b"")
 
     def recorded(self) -> Course:
         """Return the course for a turn that reuses the recorded outcome. `runs` refers to the earlier turn."""
-        return Course(RECORDED, 0, self.runs, self.exact, self.by, self.decision)
+        return Course(RECORDED, 0, self.runs, self.exact, self.by, self.decision, repeatable=self.repeatable)
 
     def seen_in(self, incarnation: int) -> Course:
         """Return the course as seen by a turn in this incarnation."""

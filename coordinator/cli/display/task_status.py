@@ -79,7 +79,9 @@ def format_limit_wait(wait: Any) -> str:
 
 def print_status(status: Any) -> None:
     """Print the state and totals, then what the task waits for and what has failed."""
-    state = _shown_state(status) + (f" by {status['by']}" if status["by"] else "")
+    state = _shown_state(status)
+    if status["by"]:
+        state += f", despite a request by {status['by']}" if state == "done" else f" by {status['by']}"
     if status["state"] in {"failed", "cancelled"} and not status["finished"]:
         state += ", not finished yet"
     say(f"task {status['token']}: {state}")

@@ -40,7 +40,7 @@ def matters_to_cancellation(turn: Turn) -> bool:
 
 
 def effects_in(turns: Sequence[Turn]) -> list[TaskEffect]:
-    """List the steps and outputs of records that are in order. No state shows uncommitted ones, so they come first."""
+    """List the side effects and outputs of ordered records. No state shows uncommitted ones, so they come first."""
     # A turn has a record for each retry and rollback, and these repeat its steps.
     by_turn: dict[tuple[str, bytes], dict[object, TaskEffect]] = {}
     committed = set()
@@ -53,6 +53,8 @@ def effects_in(turns: Sequence[Turn]) -> list[TaskEffect]:
         for step in turn.steps:
             position = step.name, step.ordinal, step.arguments
             if step.kind != "step" or (position in effects and effects[position].state == "done"):
+                continue
+            if step.course is not None and step.course.repeatable:
                 continue
             has_started = step.course is None or step.course.runs > 0
             took_effect = step.state in {"done", RESULT_LOST}

@@ -78,9 +78,11 @@ class TaskView:
         recorded = self.recorded
         parts = self.parts
         counts, kinds = self._counts()
+        state = self._state(control)
+        effects = [] if state == DONE else recorded.effects
         return TaskStatus(
             token=self.token,
-            state=self._state(control),
+            state=state,
             finished=self.finished,
             agent=next(iter(self.roots), ""),
             labels=self._labels(),
@@ -96,8 +98,8 @@ class TaskView:
             waits=[wait for part in parts for wait in (*part.blocked, *part.waits)][:TASK_ITEMS_SHOWN_MAX],
             status=next((part.status for part in parts if part.status), ""),
             failures=self._failures()[:TASK_ITEMS_SHOWN_MAX],
-            effects=recorded.effects[:TASK_ITEMS_SHOWN_MAX],
-            effect_counts=dict(Counter(effect.name for effect in recorded.effects)),
+            effects=effects[:TASK_ITEMS_SHOWN_MAX],
+            effect_counts=dict(Counter(effect.name for effect in effects)),
             deleted_timers=self._deleted_timers(control)[:TASK_ITEMS_SHOWN_MAX],
             by="" if control is None or control.mode == RESUMED else control.by,
             epoch=self.verdict.epoch if self.verdict is not None and self.finished else 0,
@@ -139,8 +141,16 @@ class TaskView:
         kinds = {kind for report in self.answers.reports for kind in report.undoable_kinds}
         return any(root.partition("/")[0] in kinds for root in self.recorded.roots)
 
+    def _has_returned(self) -> bool:
+        """Whether this is a workflow's own task, which has run to its end although it may have been cancelled."""
+        recorded = self.recorded
+        if not self.finished or self.retryable or self.unanswered or self.token not in recorded.roots:
+            return False
+        counts = recorded.kinds.get(self.token.partition("/")[0], TaskCounts())
+        return recorded.state == DONE and counts.done > 0 and not counts.cancelled
+
     def _state(self, control: TaskControl | None) -> str:
-        if control is not None:
+        if control is not None and not self._has_returned():
             if control.pauses_any and not self.finished:
                 return PAUSED
             # A cancellation at one agent must not hide a failure at another.

@@ -695,6 +695,7 @@ class Dispatcher:
                     if state.facts
                     else Course(token=do.token)
                 )
+                call.course.repeatable = call.repeatable
         if existing is not None and not (existing.unwanted or (existing.late and _may_hedge(state.run, call))):
             # The agent may have been renamed since the step began.
             existing.agent = agent
