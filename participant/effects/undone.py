@@ -24,7 +24,8 @@ Rules:
     * Another turn's entry is the same step only if all parts are known to be equal, including a method's object.
     * A match is *unclear*, and an operator must decide, if:
         - a part cannot be compared, unless the step may be repeated under any id;
-        - there are several orphans with different results, or one with the same intent and other arguments.
+        - there are several orphans with different results, or one with the same intent and other arguments;
+        - the entry's input was left out, or an operator has written it off, and the call belongs to another input.
     * An entry with a key goes only to that key. But a deploy may add or remove a key while a turn waits. That turn
       then continues with its own entry of the same name and intent, also when that deploy is rolled back.
 
@@ -46,6 +47,7 @@ from participant.effects.entries import (
     same_objects,
     step_around,
 )
+from participant.effects.left_out import left_out_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Iterable
@@ -89,6 +91,8 @@ class StepRequest(NamedTuple):
     """See `participant.agents.steps.other_turns.is_same_effect`."""
     is_late_answer: Callable[[Entry], bool] = lambda _: False
     """Whether an entry counts as withdrawn. Its id leads on to the question that has replaced it."""
+    origin: str = ""
+    """See `Entry.origin`."""
 
     def rejects(self, entry: Entry) -> bool:
         """Whether an entry from another position is unsuitable, whatever its arguments."""
@@ -208,6 +212,9 @@ class UndoneEffects:
         """The ids of the undone entries that open turns have been given, at any position."""
         self._unclear: set[str] = set()
         """Positions about which an operator has to decide."""
+        self._written_off: set[str] = set()
+        """The ids of the entries that an operator has written off since they were loaded."""
+        self._is_left_out: Callable[[Entry], bool] = lambda _: False
 
         self.observer: Observer | None = None
         self.partial = False
@@ -232,6 +239,7 @@ class UndoneEffects:
         `running` are messages whose turns have started. The ledger may show a commit that the log lost in a crash.
         """
         self._history = history
+        self._is_left_out = left_out_by(history)
         self.add(entries, begun=True, running=running)
         self.partial = partial
         # Turns may have ended while the ledger was being read. Their entries are orphans.
@@ -395,7 +403,8 @@ class UndoneEffects:
             if (repeats_work or self._history.just_lost(entry)) and not wanted.rejects(entry)
         ]
         compared = [(entry, wanted.is_same(entry)) for entry in candidates]
-        same = [entry for entry, is_same in compared if is_same]
+        withheld = {entry.token: entry for entry, is_same in compared if is_same and self._withholds(entry, wanted)}
+        same = [entry for entry, is_same in compared if is_same and entry.token not in withheld]
         orphans = list(filter(self._unassigned.is_orphan, same))
         ended = [entry for entry in orphans if entry.ended]
         if len({(entry.state, entry.result, entry.reason) for entry in ended}) > 1:
@@ -406,6 +415,9 @@ class UndoneEffects:
             # Their own turns may still ask for these. The newest is the one that would be missed last.
             finished = [entry for entry in same if entry.ended]
             return (finished or same)[-1], ""
+        if acted := [entry for entry in withheld.values() if entry.state is not State.FAILED or self._encloses(entry)]:
+            # It may be a second purchase at the same price, or the same shipment for the other half of a join.
+            return None, _describe_unclear(acted, "that was for other input, which is left out or written off")
         doubtful = [entry for entry, is_same in compared if self._is_doubtful(entry, wanted, is_same=is_same)]
         if doubtful:
             return None, _describe_unclear(doubtful, "not all arguments and objects are known to be the same")
@@ -418,7 +430,26 @@ class UndoneEffects:
         if entry.assignments[-1].message_id == wanted.message_id:
             return False  # within a turn, the order tells calls apart
         # Even a harmless step may have steps inside it, which would get new ids. A partial load may not show them.
-        return not wanted.harmless or self.partial or entry.token in self._unassigned.enclosing_steps
+        return not wanted.harmless or self.partial or self._encloses(entry)
+
+    def _encloses(self, entry: Entry) -> bool:
+        return entry.token in self._unassigned.enclosing_steps
+
+    def _withholds(self, entry: Entry, wanted: StepRequest) -> bool:
+        """Whether an equal entry is a side effect that an operator has given up with another input."""
+        if wanted.harmless and not self._encloses(entry):
+            return False
+        return self._is_given_up(entry) and not _is_same_input(entry, wanted)
+
+    def _is_given_up(self, entry: Entry) -> bool:
+        """Whether an operator has decided to continue without a step, or without its input."""
+        if entry.kind is not Kind.STEP:
+            return False
+        return entry.token in self._written_off or entry.assignments[-1].is_written_off or self._is_left_out(entry)
+
+    def write_off(self, step_id: str) -> None:
+        """Offer an entry only to its own input from now on."""
+        self._written_off.add(step_id)
 
     def discard(self, entry: Entry) -> None:
         """Offer an entry to no call, because it is about to be withdrawn or closed."""
@@ -454,7 +485,7 @@ class UndoneEffects:
         """
         self._unclear.discard(position_id)
         alike = self._unassigned.by_intent.get((entry.kind, entry.name, entry.intent), {}).values()
-        orphans = list(filter(self._unassigned.is_orphan, alike))
+        orphans = [other for other in alike if self._unassigned.is_orphan(other) or self._is_given_up(other)]
         if not orphans:
             return None
         consumed = next((orphan for orphan in orphans if orphan.result == entry.result), orphans[0])
@@ -531,6 +562,10 @@ def _position_ids(entry: Entry) -> set[str]:
 def _turn_ids(entry: Entry) -> set[bytes]:
     """The ids of all turns that have reached the entry."""
     return {entry.message_id, *(place.message_id for place in entry.places)}
+
+
+def _is_same_input(entry: Entry, wanted: StepRequest) -> bool:
+    return wanted.message_id in _turn_ids(entry) or (bool(entry.origin) and entry.origin == wanted.origin)
 
 
 def _describe_unclear(entries: list[Entry], why: str) -> str:

@@ -7,6 +7,9 @@ A *link* names a turn, and the agent's history digest before it. Epochs save tha
 next, whichever epoch is restored. A state that no link names has an unknown order.
 
 Input that has changed nothing gets a link too, without a digest. It shows whether that input came before another.
+
+An agent without fields has no order to keep. It records only the turn itself, and only if its sender may have booked
+the side effect.
 """
 
 from __future__ import annotations
@@ -15,12 +18,15 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.failures import half_done
+from participant.agents.scheduling.timers import is_occurrence
+from protocol.envelope import OUTSIDE
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
+    from protocol.envelope import Envelope
 
 LINKS_MAX: Final = 128
 """The turns that one side effect records. They take 1 kB, in its entry and in the agent's memory."""
@@ -47,10 +53,19 @@ def record(context: Context) -> bytes:
     """Return the `Entry.order` of a running turn, whose own link is the last. A step inside a step needs none."""
     host = context.host
     message = context._message  # noqa: SLF001 - the turn may have been abandoned, and its message may be gone
-    if context.within or not half_done.applies_to(host, message) or half_done.may_be_overtaken(host):
+    if context.within or not half_done.is_ordinary(host, message) or half_done.may_be_overtaken(host):
         return b""
+    if not host.state.cells:
+        return _LINK.pack(_NO_DIGEST, context.turn_id) if _may_be_booked_by_sender(message) else b""
     is_early = len(host.journals.get(context.turn_id, ())) < _COPIES_MAX
     return (host.recent_turns if is_early else b"") + _LINK.pack(host.history_digest, context.turn_id)
+
+
+def _may_be_booked_by_sender(message: Envelope) -> bool:
+    """A caller is blocked by its own record of the call. Input, schedules and an agent's own hooks have no sender."""
+    if message.source == OUTSIDE or message.is_call or is_occurrence(message):
+        return False
+    return message.source != message.target or bool(message.origin)
 
 
 class TurnOrder:
@@ -89,6 +104,10 @@ class TurnOrder:
         """Whether a turn has changed nothing, and has come before the named one. b"" stands for the last."""
         rank = self._ranks.get(turn_id[:NAME_BYTES])
         return rank is not None and turn_id not in self and rank < self._ranks.get(name, len(self._ranks))
+
+    def leads_to(self, turn_id: bytes, later_id: bytes) -> bool:
+        """Whether a turn is still to come, and is recorded as the later one or before it."""
+        return turn_id in self and self._ranks[turn_id[:NAME_BYTES]] <= self._ranks.get(later_id[:NAME_BYTES], -1)
 
     def __contains__(self, turn_id: bytes) -> bool:
         return turn_id[:NAME_BYTES] in self._digests

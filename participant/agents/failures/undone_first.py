@@ -10,12 +10,15 @@ While an agent has such side effects (`participant.agents.failures.undone_effect
     3. No time ends the wait for a side effect. Only its replay does, or an operator who writes it off.
     4. A due turn without a side effect may never come, as if its input is left out. It is awaited for `WAIT_NS`.
     5. The order is then unknown. Repeated work may lead to the side effects, so it commits as it arrives, until
-       one of them is `WAIT_NS` overdue. New work and new side effects always wait.
+       one of them is `WAIT_NS` overdue. New work and new side effects always wait. So does a change of which another
+       agent would learn, unless its turn is known to have come before the side effects (`_has_come_before`).
     6. Each sender's messages keep their order, except where the rollback itself has changed it (`_Hold`). If an
        agent now sends a change ahead of the due turn, the recorded order cannot be kept, and counts as unknown.
     7. A turn may take its own undone results out of order, but has no new side effect ahead of an older undone one.
     8. Input that a restore has left out does not return, so an equal step of another turn is no repetition of its own.
        While one of its side effects binds, taking another turn's result counts as a new side effect.
+    9. An agent without fields waits on behalf of a sender, whose state lacks the payment that it had ordered. That
+       wait ends as soon as the message is in the mailbox again.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from participant.agents.failures import half_done
 from participant.agents.failures.retries import Fired
+from participant.agents.failures.side_effects import side_effects
 from participant.agents.failures.turn_order import NAME_BYTES, TurnOrder
 from participant.agents.hosting.cancelling import mark_of
 from participant.agents.scheduling import timers
@@ -97,7 +101,15 @@ class UndoneWork:
         """The binding side effects whose turns have ended without them."""
         self._overdue: set[str] = set()
         """The binding side effects that the replay has failed to reach in time. No repeated work may pass them."""
+        self._resent: set[str] = set()
+        """In an agent without fields, the side effects whose messages are queued again."""
+        self._recorded = order
         self._order = order
+        """The order to keep. It is empty once the recorded one has been given up."""
+        self._unplaced: dict[bytes, str] = {}
+        """The ids and senders of the messages that wait because they may have come after the side effects."""
+        self._early_senders: set[str] = set()
+        """The senders that have a turn in the mailbox which is recorded before the side effects."""
         self._incarnation = max((effect.incarnation for effect in self.effects.values()), default=0)
         self._was_restored = last_restore > self._incarnation
         self._set_aside: dict[bytes, bool] = {}
@@ -172,12 +184,15 @@ class UndoneWork:
         self.calls_again(turn_id)
         tokens = self._by_turn.pop(turn_id[:NAME_BYTES], set())
         self._orphans |= tokens & self._binding
+        self._resent -= tokens
         if self._order.remove(turn_id) or tokens:
             self._progress()
 
     def _progress(self) -> None:
         """Try the messages again that were set aside. New work has no chance while anything binds."""
         self.waits_since = self._search = None
+        self._unplaced.clear()
+        self._early_senders.clear()
         self._set_aside = {message: True for message, is_new in self._set_aside.items() if is_new and self.binds}
 
     def is_overdue(self, now: int) -> bool:
@@ -192,6 +207,8 @@ class UndoneWork:
         if not self.effects:
             return True
         self.review(host, now)
+        if self._set_aside:
+            self._release_by_queue(host)
         head = host.mailbox[0][0]
         is_frozen = host.retries.is_frozen(host.mailbox)
         if not (head.id in self._set_aside if is_frozen else self._waits(host, head)):
@@ -213,6 +230,32 @@ class UndoneWork:
         host.mailbox.appendleft(delivery)
         host.retries.has_reordered = True
         return True
+
+    def _release_by_queue(self, host: AgentHost) -> None:
+        """Let messages try again if those behind them show that they need not wait."""
+        known = self._valid_search(host)
+        arrived = (message for message, _ in islice(host.mailbox, known.length if known else 0, None))
+        released: list[bytes] = []
+        if not host.state.cells:
+            resent = {token for message in arrived for token in self.effects_of(message.turn_id)} - self._resent
+            self._resent |= resent
+            if resent and self._binding <= self._resent:
+                released = list(self._set_aside)
+        elif self._unplaced and self._order is self._recorded:
+            # The record lacks the oldest turns. But each sender's messages keep their order.
+            self._early_senders.update(message.source for message in arrived if self._is_recorded_before(message))
+            released = [message for message, sender in self._unplaced.items() if sender in self._early_senders]
+        for message_id in released:
+            self._set_aside.pop(message_id, None)
+            self._unplaced.pop(message_id, None)
+            self.waits_since = self._search = None
+
+    def _valid_search(self, host: AgentHost) -> _Search | None:
+        """Return the last search, if the mailbox has only grown since."""
+        known = self._search
+        if known is None or known.length > len(host.mailbox):
+            return None
+        return known if host.mailbox[known.length - 1][0] is known.last else None
 
     def review(self, host: AgentHost | None, now: int) -> bool:
         """Apply the time limits, and return whether one has passed. A sleeper has no `host`."""
@@ -245,8 +288,8 @@ class UndoneWork:
         start = 0
         holds: dict[str, _Hold] = {}
         has_due = False
-        known = self._search if is_paused is None else None  # a pause may have ended since
-        if known is not None and known.length <= len(mailbox) and mailbox[known.length - 1][0] is known.last:
+        known = self._valid_search(host) if is_paused is None else None  # a pause may have ended since
+        if known is not None:
             start, holds, has_due = known.length, known.holds, known.has_due
         self._search = None
         due = self._due(host)
@@ -280,6 +323,8 @@ class UndoneWork:
     def _hold_of(self, message: Envelope, due: bytes) -> _Hold:
         if self._is_new(message):
             return _Hold.NEW_WORK
+        if message.id in self._unplaced:
+            return _Hold.ALL
         # A restore may follow a bug fix. Input at which the old code has failed must then not end up behind later
         # input, and must not spend the money of that either. Only an operator can choose.
         may_be_repaired = self._was_restored and self._order.was_idle_before(message.turn_id, due)
@@ -302,6 +347,8 @@ class UndoneWork:
 
     def stops_new_effect(self, turn: Turn) -> bool:
         """Whether a turn must be set aside before its first side effect."""
+        if self._has_all_messages():
+            return False
         # It need not have used the state yet: once it has acted, nothing can set it aside.
         waits_briefly = bool(self._by_turn) and not self._has_waited and half_done.has_used_state(turn)
         stops = ((self.binds or waits_briefly) and self._is_out_of_order(turn)) or self._follows_open_effect(turn)
@@ -316,13 +363,13 @@ class UndoneWork:
         name = message.turn_id[:NAME_BYTES]
         if name not in self._ranks or name == self._due(host) or message.commits or turn.context.cancelled:
             return False
-        oldest = next((effect for effect in self.effects.values() if effect.binds), None)
+        oldest = self._oldest_binding()
         is_earlier = oldest is not None and self._ranks[oldest.turn_id[:NAME_BYTES]] < self._ranks[name]
         return is_earlier and applies_to(host, message)
 
     def stops_commit(self, turn: Turn, *, handler_continues: bool) -> bool:
         """Whether a turn must be set aside before its commit."""
-        if not self.binds or not self._is_out_of_order(turn):
+        if not self.binds or self._has_all_messages() or not self._is_out_of_order(turn):
             return False
         host = turn.context.host
         if turn.context.timers and self.awaited_timers(host):
@@ -331,7 +378,28 @@ class UndoneWork:
             return handler_continues or half_done.has_used_state(turn)
         if not (host.state.touched or handler_continues):
             return False  # it has the same result as if it had come before the side effects
-        return bool(self._due(host) or self._overdue)
+        if self._due(host) or self._overdue:
+            return True
+        is_seen = handler_continues or _tells_others(turn)
+        if not is_seen or not host.state.cells or self._has_come_before(turn.envelope):
+            return False
+        self._unplaced[turn.envelope.id] = turn.envelope.source
+        return True
+
+    def _has_all_messages(self) -> bool:
+        """Whether an agent without fields has received the messages of all its binding side effects again."""
+        return bool(self._resent) and self._binding <= self._resent
+
+    def _has_come_before(self, message: Envelope) -> bool:
+        """Whether a message is known to have changed the state before any binding side effect."""
+        return message.source in self._early_senders or self._is_recorded_before(message)
+
+    def _is_recorded_before(self, message: Envelope) -> bool:
+        oldest = self._oldest_binding()
+        return oldest is not None and self._recorded.leads_to(message.turn_id, oldest.turn_id)
+
+    def _oldest_binding(self) -> UndoneEffect | None:
+        return next((effect for effect in self.effects.values() if effect.binds), None)
 
     def set_aside(self, host: AgentHost) -> None:
         """Put the message at the head back in its place, where it waits."""
@@ -352,7 +420,7 @@ class UndoneWork:
             return False
         name = message.turn_id[:NAME_BYTES]
         is_replayed = name == self._due(host) or name in self._by_turn or name == self._calling
-        return not (is_replayed or half_done.effects_of(host, message))
+        return not (is_replayed or side_effects(host, message.turn_id))
 
     def is_due(self, host: AgentHost, turn_id: bytes) -> bool:
         """Whether a turn has the state that it had before the rollback."""
@@ -377,7 +445,14 @@ class UndoneWork:
 
 def applies_to(host: AgentHost, message: Envelope) -> bool:
     """Whether these rules cover a message."""
-    return half_done.applies_to(host, message) and not (half_done.may_be_overtaken(host) or host.must_succeed)
+    return half_done.is_ordinary(host, message) and not (half_done.may_be_overtaken(host) or host.must_succeed)
+
+
+def _tells_others(turn: Turn) -> bool:
+    """Whether a turn's commit sends a message, an output or a reply out of its agent."""
+    context = turn.context
+    sends = any(message.target != context.self_id for message, _ in context.sends)
+    return sends or bool(context.outputs) or turn.envelope.is_call
 
 
 def _pending_turns(host: AgentHost) -> set[bytes]:

@@ -265,6 +265,7 @@ class TokenLookup:
             had_other_key=context.run is not None and context.run.records.matcher.had_other_key(call),
             corrected=lambda entry, same: is_same_effect(identity_in(entry.traits), identity, by_digests=same),
             is_late_answer=lambda entry: context.run is not None and is_late(context.run.history, entry.token),
+            origin=context.origin,
         )
         if undone.partial:
             await self._read(host.id, undone, wanted)

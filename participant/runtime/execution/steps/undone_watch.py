@@ -307,7 +307,7 @@ class UndoneWatch:
         return watched.work.missing(host)
 
     async def write_off(self, agent: str, effects: Sequence[UndoneEffect]) -> None:
-        """Let an agent continue without these side effects. A turn that reaches one still gets its result."""
+        """Let an agent continue without these side effects. Their own input still gets their results."""
         watched = self._watched.get(agent)
         if watched is None:
             return
@@ -324,6 +324,7 @@ class UndoneWatch:
             *earlier, last = entry.assignments
             places = *earlier, msgspec.structs.replace(last, is_written_off=True)
             await backend.place(entry.token, places, self._ledger.fence())
+        watched.undone.write_off(effect.token)
         watched.work.written_off(effect)
 
     def _changed(self, agent: str) -> None:

@@ -5,8 +5,9 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from cleancut import Agent, Context, DidNotHappen, Refused, Rejected, Retry, handler, value
+from cleancut import Agent, Context, DidNotHappen, Happened, Refused, Rejected, Retry, handler, value
 from cleancut.testing import Cluster
+from participant.agents.failures.turn_order import LINKS_MAX
 from participant.runtime.execution.steps import ledger_client, token_lookup, undone_watch
 from participant.runtime.persistence.ledgers import view
 from tests.support.accounts import (
@@ -610,7 +611,183 @@ async def test_side_effects_block_although_there_are_too_many_to_load(cluster_of
         assert WORLD.paid == 130
 
 
+# --- payments by message ----------------------------------------------------------------------------------------------
+
+
+class SendingAccount(Wallet, kind="account"):
+    """Its gateway has no fields."""
+
+    async def pay(self, ctx: Context, order: Withdraw) -> None:
+        ctx.send("gateway/main", order)
+
+    @handler
+    async def on_withdraw(self, ctx: Context, order: Withdraw) -> None:
+        if order.cents <= self.balance:
+            self.balance -= order.cents
+            await self.pay(ctx, order)
+
+
+async def test_a_gateway_without_fields_does_not_pay_money_that_its_sender_has_spent_before(cluster_of):
+    async with cluster_of(SendingAccount) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"), second=Withdraw("second"))
+        delays["first"] = 60
+        await roll_back(cluster, epoch)
+        await cluster.advance("1h")
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        (turn,) = await cluster.client.blocked_turns(cause="undone")
+        assert (turn.agent, turn.effects[0].name) == ("gateway/main", "pay('first', 100)")
+
+        await cluster.client.end_turns(turn)
+        await cluster.client.accept_code(await cluster.client.blocked_turns())
+        await cluster.send("gateway/main", Withdraw("other", 1))
+        await assert_nothing_is_blocked(cluster)
+        assert WORLD.paid == 101
+
+
+@pytest.mark.parametrize("delay", [1, 60])
+async def test_a_gateway_without_fields_continues_once_its_sender_has_sent_the_payment_again(cluster_of, delay):
+    """With the longer delay, a new payment is ahead of the undone one in the same sender's messages."""
+    async with cluster_of(SendingAccount) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first", 70))
+        delays["first"] = delay
+        await roll_back(cluster, epoch)
+        await cluster.advance(2)
+        await cluster.send(ANN, Withdraw("second", 30))
+        await cluster.advance(delay)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_lost_input_does_not_block_an_agent_without_fields():
+    WORLD.reset()
+    async with Cluster(hosts=[Gateway], durability="epoch") as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send("gateway/main", Withdraw("first", 70))
+        await cluster.idle()
+        await roll_back(cluster, epoch)
+        await cluster.send("gateway/main", Withdraw("second", 30))
+        await cluster.advance("1m")
+        assert WORLD.paid == 100
+        assert not await cluster.client.blocked_turns()
+
+
+# --- an unknown order -------------------------------------------------------------------------------------------------
+
+
+async def given_to_bob(cluster):
+    return await cluster.call("account/bob", Balance()) - 100
+
+
+async def test_a_gift_does_not_pass_a_payment_that_follows_more_turns_than_it_records(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        for _ in range(LINKS_MAX + 10):
+            await cluster.send(ANN, Deposit(0))
+        await dispatch(cluster, lost=Deposit(0), first=Withdraw("first"), gift=Gift())
+        delays.update(first=60, lost=None)
+        await roll_back(cluster, epoch)
+        await cluster.advance("2m")
+        assert (WORLD.paid, cluster[ANN].balance, await given_to_bob(cluster)) == (100, 0, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_gift_does_not_pass_a_payment_while_the_unrecorded_turns_are_late(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        delays["many"] = 1
+        for _ in range(LINKS_MAX + 10):
+            await cluster.send("courier/many", Parcel(deposit=Deposit(0)))
+        await cluster.advance(2)
+        await dispatch(cluster, first=Withdraw("first"), gift=Gift())
+        delays.update(many=5, first=6)
+        await roll_back(cluster, epoch)
+        await cluster.advance(7)
+        assert (WORLD.paid, cluster[ANN].balance, await given_to_bob(cluster)) == (100, 0, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_gifts_that_have_come_before_a_payment_need_no_operator_although_they_are_too_many(cluster_of):
+    gifts = LINKS_MAX + 10
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await cluster.send(ANN, Deposit(gifts))
+        for _ in range(gifts):
+            await cluster.send(ANN, Gift(1))
+        await dispatch(cluster, first=Withdraw("first"))
+        await roll_back(cluster, epoch)
+        await cluster.advance(2)
+        assert (WORLD.paid, cluster[ANN].balance, await given_to_bob(cluster)) == (100, 0, gifts)
+        await assert_nothing_is_blocked(cluster)
+
+
+async def test_a_gift_that_has_come_before_a_payment_does_not_wait_for_it_if_a_turn_is_lost(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, lost=Deposit(5), gift=Gift(30), first=Withdraw("first", 70))
+        delays.update(lost=None, first=60)
+        await roll_back(cluster, epoch)
+        await cluster.advance(15)
+        assert await given_to_bob(cluster) == 30
+        await cluster.advance(60)
+        assert (WORLD.paid, cluster[ANN].balance) == (70, 0)
+
+
+async def test_a_refused_gift_that_its_sender_now_forwards_first_is_not_made(cluster_of):
+    async with cluster_of(Wallet) as cluster:
+        epoch = await cluster.epoch()
+        await dispatch(cluster, routed_first=Withdraw("first"), routed_gift=Gift())
+        delays["routed_first"] = 3
+        await roll_back(cluster, epoch)
+        await cluster.advance("1h")
+        assert await given_to_bob(cluster) == 0
+        await cluster.client.end_turns(await cluster.client.blocked_turns(cause="undone"))
+        await assert_nothing_is_blocked(cluster)
+        assert (WORLD.paid, cluster[ANN].balance, await given_to_bob(cluster)) == (100, 0, 0)
+
+
+# --- hooks ------------------------------------------------------------------------------------------------------------
+
+
+async def test_a_payment_that_on_restored_leaves_to_a_handler_waits_for_the_replay(cluster_of):
+    class Sweeping(Account, kind="account"):
+        async def on_restored(self, ctx: Context, restoration) -> None:
+            ctx.send(ANN, Withdraw("sweep"))
+
+    async with cluster_of(Sweeping) as cluster:
+        await cluster.send(ANN, CancelTimer())
+        await cluster.idle()
+        epoch = await cluster.epoch()
+        await dispatch(cluster, first=Withdraw("first"))
+        await roll_back(cluster, epoch)
+        await cluster.advance(2)
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 0)
+        await assert_nothing_is_blocked(cluster)
+
+
 # --- results that go to another turn ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("settlement", "paid"), [(DidNotHappen(), 200), (Happened(None), 100)], ids=["new", "same"])
+async def test_an_operator_decides_whether_a_written_off_payment_is_that_of_other_input(cluster_of, settlement, paid):
+    async with cluster_of(PlainAccount) as cluster:
+        epoch = await cluster.epoch()
+        delays.update(lost=1, refused=2)
+        for courier in delays:
+            await cluster.send(f"courier/{courier}", Parcel(withdrawal=Withdraw("shop")))
+        await cluster.advance(3)
+        delays.update(lost=None, refused=60)
+        await roll_back(cluster, epoch)
+        await cluster.advance("15s")
+        await cluster.client.accept_code(await cluster.client.blocked_turns())
+        await cluster.advance("1m")
+        assert (WORLD.paid, cluster[ANN].balance) == (100, 100)
+
+        while parked := cluster.participants["p1"].parked:  # the payment, and then its mail
+            await cluster.settle(parked[0].token, settlement)
+            await cluster.idle()
+        assert (WORLD.paid, cluster[ANN].balance) == (paid, 0)
 
 
 async def test_a_join_whose_halves_swap_is_not_delayed(cluster_of):
