@@ -364,7 +364,7 @@ class Unlucky(Agent, kind="unlucky", history=without_cards):
             await ctx.step(never, "slow", asyncio.Event(), intent=(), timeout=0.001)
         await ctx.step(flaky, idempotent=True, retry=Retry(attempts=3, backoff=Backoff(first=0.001)))
         losers = [
-            asyncio.ensure_future(ctx.step(never, "loser", begun, intent=(), name="loser")),
+            asyncio.ensure_future(ctx.step(never, "loser", begun, intent=(), name="loser", repeatable=True)),
             asyncio.ensure_future(ctx.ask("Wait?")),
             asyncio.ensure_future(ctx.call("mute/a", Note("loser"))),
         ]
@@ -449,7 +449,7 @@ async def test_steps_and_calls_that_raise_time_out_lose_or_are_retried_are_liste
             "OSError: [card] is busy)"
         ),
         f"step last() done TIME{', ran at least once' * killed}: null",
-        "step loser() cancelled TIME: the turn has not waited for its end, so it may have happened",
+        "step loser() cancelled TIME",
         "step never() in doubt TIME, ran once: TimeoutError: step never took longer than 0.001 s",
         "step refuse('[card]') in doubt TIME, ran once: ValueError: no money on [card] \\udc80",
         f"step winner() {undone or 'done TIME'}: null",
