@@ -512,6 +512,10 @@ class UndoneEffects:
         """The entries from earlier runs of a turn that no run has reached since."""
         return list(self._unreached.get(message_id, {}).values())
 
+    def unassigned_entry(self, token: str) -> Entry | None:
+        """Return the undone entry with this id, if it is still waiting for a call."""
+        return self._unassigned.by_id.get(token)
+
     def is_unassigned(self, entry: Entry) -> bool:
         """Whether an undone entry is still waiting for a call."""
         return entry.token in self._unassigned.by_id

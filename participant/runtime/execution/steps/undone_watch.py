@@ -244,13 +244,18 @@ class UndoneWatch:
         if watched is None or run.sequencer.history is None:
             return []
         is_due = watched.work.is_due(context.host, context.turn_id)
-        tokens = {
-            token
-            for position, token in run.records.step_ids.items()
-            if run.history.was_abandoned(position) and (is_due or position not in run.records.matcher.unmatched)
-        }
-        entries = (entry for entry in watched.undone.of_turn(context.turn_id) if entry.token in tokens)
-        return list(filter(watched.undone.is_unassigned, entries))
+        matcher = run.records.matcher
+        positions = {token: position for position, token in run.records.step_ids.items()}
+
+        def is_given_up(entry: Entry) -> bool:
+            if entry.token not in positions and entry.message_id != context.turn_id:
+                return False  # its name and ordinal are those of another turn
+            position = positions.get(entry.token, (entry.kind.value, entry.name, entry.ordinal, entry.key))
+            was_requested = position not in matcher.unmatched and position not in matcher.released_guesses
+            return run.history.was_abandoned(position) and (is_due or was_requested)
+
+        entries = map(watched.undone.unassigned_entry, watched.work.effects_of(context.turn_id))
+        return [entry for entry in entries if entry is not None and is_given_up(entry)]
 
     def turn_closes(self, context: Context, tokens: dict[str, None]) -> None:
         """Account for the entries that a turn is about to close. It may have replayed an error without its entry.
