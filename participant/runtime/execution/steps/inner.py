@@ -111,7 +111,8 @@ class InnerSteps:
         note = f"{LAST_CALL}{run.last_request_id.hex()}" if run.last_request_id else ""
         if not run.records.exist:
             # All its steps are of this run. A search of the journal would make a loop over such steps quadratic.
-            own = [journal[position] for position in sorted(run.calls.asked) if position in journal]
+            asked = () if self.context.calls is None else self.context.calls.asked  # it may only have drawn an id
+            own = [journal[position] for position in sorted(asked) if position in journal]
             return notes_with_usage(note, usage, self._call.nesting_id, sorted(own, key=lambda step: step.ended))
         # A request from before a crash was paid for, even if this run has not made it again.
         unreached = (
