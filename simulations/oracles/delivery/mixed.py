@@ -5,7 +5,7 @@ Users submit jobs to desk agents, whose handlers pay through a bank and refund a
 
 * P7: each payment and refund is made once, and a turn gets its own customer's receipt.
 * I47: after a handler has seen its cancellation, it and its threads start only cleanup steps.
-* P11: a question keeps its id.
+* P11: a question keeps its id, until its turn ends without the answer and withdraws it.
 * P10: a job whose services work finishes. No agent hangs silently, and no read waits for a turn.
 * P5: a balance uses the unit of its state version.
 * I45: the reply that a user received is the one that the desk stores.
@@ -68,6 +68,9 @@ class MixedOracle(ReplayOracle):
         self._paid: dict[str, str] = {}
         self._intended_duplicates: set[str] = set()
         self._questions: dict[str, str] = {}
+        self._awaited: set[str] = set()
+        """The calls whose results a handler has got."""
+        self._ended_rounds: set[str] = set()
         self._cancelled_at: dict[str, tuple[str, int]] = {}
         """Job -> the participant that acknowledged its cancellation, and the incarnation."""
         self._cancelled_in_handover: set[str] = set()
@@ -99,8 +102,13 @@ class MixedOracle(ReplayOracle):
     def got(self, what: str, result: object) -> None:
         """Check that the result of the call labelled `what` belongs to the same job."""
         self.last_activity_at = self._world.now
+        self._awaited.add(what)
         text = f"a turn gets the receipt of another customer: {result!r} for {what}"
         self.require(not what or _job_of(str(result)) == _job_of(what), "P7", text)
+
+    def round_ends(self, name: str) -> None:
+        """Record that a handler has come to the end of a round."""
+        self._ended_rounds.add(name)
 
     def check_balance(self, desk: str, version: int, balance: int, ends: Iterable[str]) -> None:
         """Check a desk's balance against the outcomes of its jobs."""
@@ -180,6 +188,8 @@ class MixedOracle(ReplayOracle):
     def question_listed(self, text: str, token: str) -> None:
         """Check that a listed question has kept its id."""
         first = self._questions.setdefault(text, token)
+        if text.partition(" ")[0] in self._ended_rounds and text not in self._awaited:
+            return  # it has lost a race, and a withdrawal is final. So a replay after a rollback needs another id
         self.require(first == token, "P11", f"a question changes its token: {text!r} had {first}, and has {token}")
 
     def replied(self, process: ParticipantProcess, job: str, reply: bytes) -> None:

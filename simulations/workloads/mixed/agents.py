@@ -150,6 +150,7 @@ class Desk(Agent, kind="desk"):
                     await walk.close()
                 if plan.has_bug and number == len(plan.rounds) - 1 and not workload.code.is_new(self.process):
                     raise ValueError("a bug that the new code mends")
+            workload.oracle.round_ends(walk.run.job)
 
     def _walk(self, ctx: Context, job: JobRun, part: str, tree: Node) -> MixedWalk:
         run = self._workload.oracle.begins(self.process, ctx, f"{job.name}/{part}", str(tree))
