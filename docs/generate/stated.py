@@ -139,7 +139,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
         "applied": int | None,
     },
     "/v1/blocked-turns": {"turns": dict[str, str]},
-    "/v1/dead-letters": {"ids": list[str]},
+    "/v1/dead-letters": {"ids": list[str], "standing": dict[str, list[str]]},
     "/v1/effects": {"participant": str},
     "/v1/tasks/cancel": {"labels": dict[str, str], "tokens": list[str]},
     "/v1/tasks/retry": {"labels": dict[str, str], "tokens": list[str]},

@@ -21,7 +21,7 @@ _FEE: Final = 500
 _TWICE: Final = Retry(attempts=2, backoff=Backoff(first=0.2))
 
 
-class Desk:
+class _Desk:
     """The agency's services for this block."""
 
     def __init__(self, booking: Booking) -> None:
@@ -62,7 +62,7 @@ class Desk:
 
 async def book_exactly(ctx: Context, plan: Plan, booking: Booking) -> None:
     """Book all of `ITEMS`, or nothing."""
-    desk = Desk(booking)
+    desk = _Desk(booking)
     booking.runs += 1
     booking.processes.add(asyncio.get_running_loop())
     request: dict[str, int] = {}
