@@ -250,7 +250,8 @@ class Script:
         has_survived = bool(self._early) and self._early.pop(line, None) is not None
         if not has_survived:
             line.lane += self._suffix
-        if self.lines_left and is_ordered and line.lane != self._suffix and not self.seeks_answers:
+        is_of_task = line.lane != self._suffix
+        if self.lines_left and is_of_task and not (self.seeks_answers or self._has_line(line, is_ordered=is_ordered)):
             self._find_lane(line)
         if expiry and not has_survived and self._is_early(line, expiry, calls_before, is_ordered=is_ordered):
             self._early[line] = expiry.of
