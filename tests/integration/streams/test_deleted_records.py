@@ -59,14 +59,15 @@ async def append_in_threes(cluster, source, count):
         await cluster.wait_quiet()
 
 
-async def restore_and_continue(cluster, epoch):
+async def restore_and_continue(cluster, epoch, *, accepts=True):
     await cluster.restore(epoch)
     await cluster.advance(2)
     for split in splits_of(*cluster.participants.values()):
         if split.state == "stopped":
             await cluster.send(split.agent, Skip(split.position))
     await cluster.advance(5)
-    await accept_lost_payments(cluster)
+    if accepts:
+        await accept_lost_payments(cluster)
     await cluster.wait_quiet()
 
 
@@ -212,9 +213,11 @@ async def test_no_output_of_the_remains_is_lost_or_repeated_if_the_sink_had_a_pa
         await cluster.epoch()
         await until(lambda: sink.values == [0, 1])
         source.removed.add(0)
-        await restore_and_continue(cluster, saved)
+        # The deletion shifts the tasks' tokens, and a payment that is written off goes to no other task.
+        await restore_and_continue(cluster, saved, accepts=how != "task")
         sink.capacity = 10
         assert await cluster.retry_dead_letters() == 1
+        await accept_lost_payments(cluster)
         source.append(3)
         await cluster.advance(5)
         await cluster.wait_quiet()
