@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from participant.agents.exchanges.final_errors import FinalErrors
 from participant.agents.exchanges.retry_check import RetryCheck
-from participant.agents.sagas import machine, rules
+from participant.agents.sagas import machine
 from participant.agents.sagas.arguments import SavedArguments
+from participant.runtime.execution.sagas.actions import CallAction
 from participant.runtime.execution.sagas.turn_sagas import TurnSagas
 from participant.runtime.execution.steps import attempts, running
 from participant.runtime.execution.workflows.cancelled_child import CancelledChild
@@ -88,7 +89,11 @@ def _child_always_continues(patcher: Patcher) -> None:
 @mutant("block-keeps-call", caught_by="I141", blind=False, workload="sagas")
 def _call_never_compensated(patcher: Patcher) -> None:
     """A saga block does not compensate a call that has committed."""
-    patcher.method(rules, "has_acted", lambda _: lambda answer: False)
+
+    async def examine(self: CallAction, *, follows_old_rule: bool) -> machine.Evidence:
+        return machine.Evidence(machine.Record.NONE)
+
+    patcher.method(CallAction, "examine", lambda _: examine)
 
 
 @mutant("block-interrupted", caught_by="I141", blind=False, workload="sagas")
