@@ -31,7 +31,7 @@ from participant.state.warn_once import warn_once
 # Its warning about that fails if the collector runs in a frame without builtins, such as a named tuple's constructor.
 pytestmark = [
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
-    pytest.mark.filterwarnings("ignore:Exception ignored in. <coroutine object CallExecutor.execute"),
+    pytest.mark.filterwarnings("ignore:Exception ignored while .* <coroutine object CallExecutor.execute"),
 ]
 
 world = SimpleNamespace(body=None, done=[])
