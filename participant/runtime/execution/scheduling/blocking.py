@@ -88,7 +88,10 @@ class _HandlerThread(threading.Thread):
     async def next_request(self) -> _Request | None:
         """Wait for the handler's next request. Return None when it has finished."""
         # A simulated loop runs this inline, so the handler never runs concurrently with it and stays deterministic.
-        return await asyncio.get_running_loop().run_in_executor(OwnThread(), self._requests.get)
+        request = asyncio.get_running_loop().run_in_executor(OwnThread(), self._requests.get)
+        if request.done():
+            await asyncio.sleep(0)  # what the handler has streamed before must not be overtaken
+        return await request
 
     def abandon(self) -> None:
         """Stop serving requests. The handler gets `asyncio.CancelledError`, as an async handler would."""
