@@ -18,6 +18,7 @@ import asyncio
 import os
 import sqlite3
 import sys
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -53,18 +54,18 @@ class Bank:
     def open(self, path: Path) -> None:
         """Begin the book, if there is none."""
         self.path = path
-        with sqlite3.connect(path) as book:
+        with closing(sqlite3.connect(path)) as book, book:
             book.execute("CREATE TABLE IF NOT EXISTS charges (token TEXT PRIMARY KEY, order_id TEXT, cents INTEGER)")
 
     def charge(self, order: str, cents: int, *, token: str) -> str:
         """A step: it runs in a thread, since it may block."""
-        with sqlite3.connect(self.path) as book:
+        with closing(sqlite3.connect(self.path)) as book, book:
             book.execute("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", (token, order, cents))
         return f"receipt {token[:8]}"
 
     async def find(self, token: str) -> str | DidNotHappen:
         """What became of a charge whose answer was lost."""
-        with sqlite3.connect(self.path) as book:
+        with closing(sqlite3.connect(self.path)) as book:
             found = book.execute("SELECT 1 FROM charges WHERE token = ?", (token,)).fetchone()
         return f"receipt {token[:8]}" if found else DidNotHappen()
 

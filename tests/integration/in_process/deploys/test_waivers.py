@@ -116,7 +116,8 @@ async def approve(cluster):
 
 
 def failures(cluster):
-    return [letter.reason for letter in cluster.dead_letters if not letter.reason.endswith("sold out")]
+    letters = [letter.reason for letter in cluster.dead_letters if not letter.reason.endswith("sold out")]
+    return [*letters, *cluster.participant_of("clerk/main").stopped.values()]
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.__name__)

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+from annotationlib import Format
 from dataclasses import dataclass
 
 import pytest
@@ -198,7 +199,8 @@ async def test_inheriting_a_handler_changes_neither_overrides_nor_the_code_versi
 
 def parameters_of(cls):
     methods = (name for name in dir(cls) if not name.startswith("_"))
-    return {name: list(inspect.signature(getattr(cls, name)).parameters.values()) for name in methods}
+    signatures = {name: inspect.signature(getattr(cls, name), annotation_format=Format.STRING) for name in methods}
+    return {name: list(signature.parameters.values()) for name, signature in signatures.items()}
 
 
 def test_the_blocking_client_has_the_same_methods_and_parameters():

@@ -8,7 +8,7 @@ import os
 import shutil
 import signal
 import sqlite3
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import pytest
 from aiohttp import web
@@ -395,7 +395,7 @@ async def test_a_lock_that_another_process_keeps_is_reported(tmp_path, monkeypat
     path = tmp_path / "out.jsonl"
     sink = FileSink("receipts", path)
     await sink.deliver(WRITER, [output(1)])
-    with sqlite3.connect(f"{path}.cleancut") as other:
+    with closing(sqlite3.connect(f"{path}.cleancut")) as other, other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(SinkError, match="another process has held the lock"):
             await sink.raise_fence(2)

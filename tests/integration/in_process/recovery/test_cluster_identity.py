@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import shutil
 import sqlite3
+from contextlib import closing
 from functools import partial
 
 import msgspec
@@ -79,7 +80,10 @@ async def order(cluster: Cluster, *customers: str, volatile: bool = False) -> No
             cluster.participant_of("buyer/main").ingest_nowait("buyer/main", Order(customer))
         else:
             await cluster.send("buyer/main", Order(customer))
-    await cluster.idle()
+    await cluster.advance(15)  # the charges of lost orders never return, so an operator writes them off
+    if blocked := await cluster.client.blocked_turns(cause="undone"):
+        await cluster.client.accept_code(*blocked)
+        await cluster.idle()
 
 
 def each_has_his_own(cluster: Cluster, bank: Bank, *customers: str) -> None:
@@ -161,9 +165,8 @@ async def test_clusters_sharing_a_sink_do_not_fence_each_other(tmp_path, bank, m
             await cluster.idle()
     wanted = [f"alice of {shop}" for shop in ("north", "south", "west")]
     if kind == "sql":
-        found = [
-            customer for (customer,) in sqlite3.connect(tmp_path / "receipts.db").execute("SELECT * FROM receipts")
-        ]
+        with closing(sqlite3.connect(tmp_path / "receipts.db")) as database:
+            found = [customer for (customer,) in database.execute("SELECT * FROM receipts")]
     elif kind == "file":
         lines = (tmp_path / "receipts.jsonl").read_text().splitlines()
         found = [json.loads(line)["customer"] for line in lines]

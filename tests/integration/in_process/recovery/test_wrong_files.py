@@ -11,7 +11,7 @@ from participant import Agent, Participant
 from protocol.errors import SnapshotError
 from protocol.system.reading import SMALL_BYTES_MAX
 
-DEEP = '{"x": ' + "[" * 5_000 + "]" * 5_000 + "}"
+DEEP = '{"x": ' + "[" * 1_000_000 + "]" * 1_000_000 + "}"
 
 
 def pay() -> int:

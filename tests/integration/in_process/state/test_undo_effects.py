@@ -176,7 +176,7 @@ async def test_the_replacement_gets_the_payment_during_which_its_turn_was_undone
         await host.ingest(ANN, Do(words))
         await until(lambda: Bank.paid)
         undoing = asyncio.ensure_future(host.undo(ANN, when_busy="cancel"))
-        await until(lambda: len(host._driver.roster.hosts[0].mailbox) > 1)
+        await until(lambda: undoing.done() or len(host._driver.roster.hosts[0].mailbox) > 1)
         Bank.open.set()
         await undoing
         assert await host.call(ANN, Do(words), token="again") == [1]

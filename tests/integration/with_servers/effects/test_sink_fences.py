@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from contextlib import closing
 
 import pytest
 
@@ -62,7 +63,7 @@ async def test_a_lock_that_is_held_and_a_folder_that_does_not_exist_are_reported
     monkeypatch.setattr("coordinator.runtime.sink_fences.SECONDS", 0.1)
     fence = open_fence("x", f"sqlite:{tmp_path}/out.db#receipts")
     fence.raise_to(1, 1)
-    with sqlite3.connect(tmp_path / "out.db") as other:
+    with closing(sqlite3.connect(tmp_path / "out.db")) as other, other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(Unreachable, match="does a stopped process hold its lock"):
             fence.raise_to(2, 1)
