@@ -96,7 +96,7 @@ async def test_a_task_that_calls_a_parked_agent_says_so_until_the_turn_is_gone(t
     await until(lambda: blockages(team, "caller"))
     assert "account/a has a parked turn" in await listed(cleancut, "caller")
 
-    await team.task("cause").cancel()
+    await team.end_turns(await team.blocked_turns(cause="parked"))
     status = await team.task("caller").wait(60)
     assert (status.state, status.waits) == ("done", [])
 
