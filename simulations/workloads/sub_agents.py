@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from participant import DidNotHappen, current
+from participant import CallCancelled, DidNotHappen, current
 from participant.agents.steps.rules import StepUndecided, WithSteps
 from participant.agents.steps.spec import StepSpec
 from participant.state.fields import TURN_CONTEXT
@@ -149,7 +149,7 @@ class SubAgents(Cancels):
                 with current().lane(lane):
                     how = self._how[names[0]]
                     await current().step(part.run, f"{work.name} {lane}", name=names[0], timeout=None, **how)
-            except ConnectionError:
+            except ConnectionError, CallCancelled:  # a cancellation first ends the call, whose error is then recorded
                 ended(lane)
                 raise
             ended(lane)
