@@ -389,7 +389,7 @@ class RunCancelling:
 
     def _is_being_sent(self, operation: Operation) -> bool:
         request = operation.request
-        if request is None or operation.parks:
+        if request is None or operation.parks or operation.is_blocked:
             return False
         return (CALL, request.type, 0, request.id) not in self._host.journals.get(self._context.turn_id, ())
 
@@ -425,7 +425,11 @@ class RunCancelling:
     async def hold(self, operation: Operation) -> None:
         """Wait until the call is cancelled, or until the handler cannot continue without it."""
         if (enclosing := self._enclosing()) is not None:
-            await enclosing[0].hold(enclosing[1])
+            operation.is_blocked = True
+            try:
+                await enclosing[0].hold(enclosing[1])
+            finally:
+                operation.is_blocked = False
             return
         future: asyncio.Future[None] = self._state.sequencer.loop.create_future()
         self._state.calls.futures.append(future)

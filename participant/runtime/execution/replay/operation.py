@@ -25,6 +25,8 @@ class Operation(Waiter):
     """If it is a side effect: the execution that it waits for, or has waited for."""
     awaits_callee = False
     """Whether it waits for an agent that may act on its request."""
+    is_blocked = False
+    """Whether a cancellation blocks it inside a step. Only the outermost step then `parks`."""
     is_compensation = False
     """See `participant.runtime.execution.workflows.compensations`."""
     action_arguments = b""
