@@ -36,6 +36,7 @@ from participant.agents.hosting.cancelling import CLEANUP_SUFFIX
 from participant.agents.replay.binding import Facts, Moment, Sort, binds
 from participant.agents.replay.history import LIMIT, PAUSE, Standing
 from participant.agents.replay.lines import Line, Origin
+from participant.agents.replay.timeouts import enclosing_lanes
 from participant.agents.steps.identity import Match, compare_values, decode_identity
 from participant.effects.entries import Kind, plain_name
 from participant.legacy.standing import is_of_earlier_release
@@ -252,7 +253,9 @@ class Script:
             line.lane += self._suffix
         is_of_task = line.lane != self._suffix
         if self.lines_left and is_of_task and not (self.seeks_answers or self._has_line(line, is_ordered=is_ordered)):
-            self._find_lane(line)
+            # An early call has no line, and must not take an equal one from outside its timeout.
+            is_early = expiry is not None and self._is_early(line, expiry, calls_before, is_ordered=is_ordered)
+            self._find_lane(line, within=expiry.of[1] if expiry and is_early and not has_survived else "")
         if expiry and not has_survived and self._is_early(line, expiry, calls_before, is_ordered=is_ordered):
             self._early[line] = expiry.of
             return None
@@ -336,8 +339,8 @@ class Script:
             return bool(lines) and _fits(lines[0], line)
         return any(_is_same(recorded, line) for recorded in lines)
 
-    def _find_lane(self, line: Line) -> None:
-        """If a task's request is not its next line, look for a lane that fits all its requests, and take that."""
+    def _find_lane(self, line: Line, within: str) -> None:
+        """If a task's request is not its next line, take a lane that fits all its requests, among those `within`."""
         own = self._by_lane[line.lane]
         lanes_ahead = {pending.lane for pending in self._pending}
         if (own and _fits(own[0], line)) or line.lane in lanes_ahead:
@@ -349,6 +352,8 @@ class Script:
         fitting = []
         for lane, lines in self._by_lane.items():
             if lane in {line.lane, self._suffix, *lanes_ahead} or len(reached[lane]) > len(asked):
+                continue
+            if within and within not in enclosing_lanes(lane):
                 continue
             recorded = [*reached[lane], *lines]
             # The request may also be new, if the other lane had come no further.

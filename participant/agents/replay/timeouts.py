@@ -47,8 +47,7 @@ class Timeouts:
 
     def around(self, lane: str) -> tuple[RecordedTimeout, ...]:
         """Return the open timeouts of a lane, and of the lanes that have started it."""
-        lanes = [lane[:index] for index, char in enumerate(lane) if char in "./ "] + [lane]
-        timeouts = (timeout for name in lanes for timeout in self._by_lane.get(name, {}).values())
+        timeouts = (timeout for name in enclosing_lanes(lane) for timeout in self._by_lane.get(name, {}).values())
         return tuple(RecordedTimeout(timeout.position, round(timeout.seconds, 3)) for timeout in timeouts)
 
     def enclose_any(self, unreached: Unreached) -> bool:
@@ -74,3 +73,8 @@ class Timeouts:
                 self._given_up.add(timeout)
                 ready[timeout.position] = timeout
         return restarting
+
+
+def enclosing_lanes(lane: str) -> list[str]:
+    """Return the lanes that have started this one, outermost first, and then itself."""
+    return [lane[:index] for index, char in enumerate(lane) if char in "./ "] + [lane]
