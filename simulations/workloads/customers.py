@@ -14,17 +14,19 @@ from typing import TYPE_CHECKING, ClassVar, Final, cast
 
 import msgspec
 
-from participant import Agent, Backoff, Context, DidNotHappen, Retry, handler, keyed, value
+from participant import Agent, Backoff, Context, DidNotHappen, Happened, Retry, handler, keyed, value
 from participant.effects.ledger import EffectLedger
 from protocol.errors import SnapshotError
 from simulations.oracles.recovery.shards import ShardOracle
 from simulations.workloads.awaited import WorkloadWithoutTotal
 from simulations.workloads.external.bank import ArchiveSink, Outside, Ways
 from simulations.workloads.external.shared_ledger import SharedEffects
+from simulations.workloads.write_offs import written_off_step
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import stream
 
 if TYPE_CHECKING:
+    from participant.effects.parked import Parked
     from participant.sinks.base import Sink
     from protocol.offline.reader import EpochReader
     from simulations.cluster.api.world import ApiWorld
@@ -205,6 +207,21 @@ class Customers(WorkloadWithoutTotal):
         if not process.users_started:
             process.users_started = True
             process.later(self._random.below(SECOND), self._post, process)
+
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
+        """Allow one doubt: the charge for a second visit was written off, and another visit is the second now."""
+        if earlier := written_off_step(turn):
+            process.run(self._settle(process, turn.token, earlier), name="operator")
+        else:
+            super().parked(process, turn)
+
+    async def _settle(self, process: ParticipantProcess, token: str, earlier: str) -> None:
+        while process.member:
+            await asyncio.sleep(0.2)
+            with suppress(SnapshotError):
+                was_charged = earlier in self.oracle.charges.values()
+                await process.settle(token, Happened(was_charged) if was_charged else DidNotHappen())
+                return
 
     def _post(self, process: ParticipantProcess) -> None:
         """Periodically submit duplicates of the same few inputs, on every participant."""

@@ -32,6 +32,7 @@ from simulations.world.topologies import names_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from participant.effects.parked import Parked
     from participant.sinks.base import Sink
     from protocol.envelope import Envelope
     from protocol.offline.reader import EpochReader
@@ -218,7 +219,7 @@ class Orders(AwaitedWorkload):
         self._strangers = stream(options.seed, "customers without a token")
         self._homes = names_of(options)
         self._ways: dict[ParticipantProcess, Ways] = {}
-        self._settler = Settler(self, options) if options.settled else None
+        self._settler = Settler(self, options)
         self._ledger = EffectLedger()
         """The shared effect ledger of worlds in which agents move."""
 
@@ -313,8 +314,12 @@ class Orders(AwaitedWorkload):
         process.later(self._customers.below(self._pause_ns), self._customer, process)
         if self.options.losses:
             process.later(self._strangers.below(self._pause_ns), self._stranger, process)
-        if self._settler is not None:
+        if self.options.settled:
             self._settler.begin(process)
+
+    def parked(self, process: ParticipantProcess, turn: Parked) -> None:
+        if not self._settler.takes_over(process, turn):
+            super().parked(process, turn)
 
     # --- external input -----------------------------------------------------------------------------------------------
 
@@ -432,7 +437,7 @@ class Orders(AwaitedWorkload):
 
     async def _answer(self, process: ParticipantProcess, token: str, order: str, answer: str) -> None:
         try:
-            if self._settler is not None and self._human.chance(1, 2):
+            if self.options.settled and self._human.chance(1, 2):
                 status = await answered_by_consulting(process, token, answer)
             else:
                 status = await process.answer(token, answer)

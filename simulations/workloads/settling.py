@@ -1,9 +1,12 @@
-"""A simulated operator who settles steps that are in doubt (`Options.settled`, in the `orders` workload).
+"""A simulated operator who settles steps that are in doubt in the `orders` workload.
 
 The operator asks the bank and passes the outcome to the participant, directly or through the coordinators' `Consult`.
 "Did not happen" is passed on immediately, because the bank voids only the requests already in flight. "Happened" stays
 true, so it is sometimes delayed. A second operator may contradict it afterwards, which must have no effect. Processes
 may crash at any time.
+
+Without `Options.settled`, only one doubt is allowed: a pair's charge was written off, and its other half now asks for
+the same charge. The operator then passes on the outcome of the first one.
 
 A `token` is a step id or question id.
 """
@@ -20,11 +23,13 @@ from participant.effects.entries import State
 from participant.runtime.execution.steps.settlement import Happened
 from protocol.control.operator_requests import DID_NOT_HAPPEN, HAPPENED, AnswerQuestion, SettleEffect
 from protocol.errors import Refused, SnapshotError
+from simulations.workloads.write_offs import written_off_step
 from simulations.world.event_queue import MS, SECOND
 from simulations.world.prng import log_uniform, stream
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
+    from participant.effects.parked import Parked
     from protocol.control.messages import Consulted
     from simulations.cluster.participant import ParticipantProcess
     from simulations.options import Options
@@ -44,10 +49,22 @@ class Settler:
         self._patience = log_uniform(self._random, 50 * MS, 3 * SECOND)
         self._settled: dict[str, int] = {}
         """Token -> result, for steps whose decision "it happened" was acknowledged."""
+        self._written_off: dict[str, str] = {}
+        """Token of a parked step -> token of the equal charge that was written off."""
+        self._polled: set[ParticipantProcess] = set()
 
     def begin(self, process: ParticipantProcess) -> None:
         """Start polling a process for parked steps."""
-        process.later(self._random.below(POLL_NS), self._poll, process, {})
+        if process not in self._polled:
+            self._polled.add(process)
+            process.later(self._random.below(POLL_NS), self._poll, process, {})
+
+    def takes_over(self, process: ParticipantProcess, turn: Parked) -> bool:
+        """Whether a turn is parked at a charge that was written off. If so, settle it."""
+        if earlier := written_off_step(turn):
+            self._written_off[turn.token] = earlier
+            self.begin(process)
+        return bool(earlier)
 
     def _poll(self, process: ParticipantProcess, seen: dict[str, int]) -> None:
         for token in process.parked_steps():
@@ -58,7 +75,7 @@ class Settler:
         process.later(POLL_NS, self._poll, process, seen)
 
     async def _settle(self, process: ParticipantProcess, token: str) -> None:
-        receipt = self._orders.outside.bank.find(token, at=process.cluster.world.now)
+        receipt = self._orders.outside.bank.find(self._written_off.get(token, token), at=process.cluster.world.now)
         if receipt is not None and self._random.chance(1, 2):
             await asyncio.sleep(self._random.below(500 * MS) / SECOND)
         if not await self._submit(process, token, receipt) or receipt is None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio  # noqa: TID251 - it runs on the simulated loop
 import json
+import re
 from typing import TYPE_CHECKING, Final, cast
 
 from protocol import checks
@@ -12,9 +13,11 @@ from protocol.control.operator_requests import DecideTurns, ListTurns
 if TYPE_CHECKING:
     from logging import LogRecord
 
+    from participant.effects.parked import Parked
     from simulations.cluster.participant import ParticipantProcess
 
 _POLL_SECONDS: Final = 0.5
+_WRITTEN_OFF: Final = re.compile(r"was undone \((\w{32}) .*left out or written off")
 
 
 def release_if_blocked(process: object, record: LogRecord) -> None:
@@ -47,3 +50,9 @@ async def write_off(process: ParticipantProcess, agent: str, preview: str) -> No
     response = await process.consult(DecideTurns(action="accept", turns={agent: preview}, why="", by="ann"))
     if not response.code and json.loads(response.body)["turns"]:
         process.cluster.probes.hit("undone.written_off")
+
+
+def written_off_step(turn: Parked) -> str:
+    """Return the id of the written-off step that a parked step may repeat, as an operator reads it, or ""."""
+    match = _WRITTEN_OFF.search(turn.reason)
+    return "" if match is None else match[1]
