@@ -117,7 +117,7 @@ class LeaderClient:
                     f"{url}{path or request.rel_url.raw_path_qs}",
                     data=io.BytesIO(data) if data else data,
                     headers=headers,
-                    middlewares=(signer(token, data),),
+                    middlewares=(self._unless_closed, signer(token, data)),
                     allow_redirects=False,
                     timeout=aiohttp.ClientTimeout(total=seconds, connect=min(seconds, self._connect_seconds)),
                 ) as response,
@@ -155,7 +155,7 @@ class LeaderClient:
             async with self._client(lasting=True).get(
                 f"{url}{path}",
                 headers={FORWARDED: self._me},
-                middlewares=(signer(token, b""),),
+                middlewares=(self._unless_closed, signer(token, b"")),
                 allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(sock_connect=self._connect_seconds, sock_read=silence_max),
             ) as response:
@@ -181,6 +181,14 @@ class LeaderClient:
                 yield
             finally:
                 self._pending.pop(limit, None)
+
+    async def _unless_closed(
+        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        # aiohttp repeats a GET whose connection has ended. If `close` has ended it, that would fail an assertion.
+        if self._closed:
+            raise aiohttp.ClientConnectionError("this coordinator is stopping")
+        return await send(request)
 
     def _client(self, *, lasting: bool) -> aiohttp.ClientSession:
         if self._closed:
