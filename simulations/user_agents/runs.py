@@ -8,10 +8,11 @@ Run options: `deep` (verification also reads chunks), `disk` (the store is on a 
 
 from __future__ import annotations
 
+import inspect
 import random as global_random
 import re
 import sys
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -44,7 +45,7 @@ if TYPE_CHECKING:
     from simulations.user_agents.scenario import Fault as ChosenFault
     from simulations.user_agents.workload import UserPlan
 
-_KILLED: Final = (CoroutineType, GeneratorType, AsyncGeneratorType)
+_SUSPENDED: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 LOSING: Final = ("crash", "takeover", "leave", "power-cut", "disk-died")
 """Fault kinds that terminate a participant process. So does ``crash-at``, at a participant's crash points."""
 _REJOIN_NS: Final = 4 * SECOND
@@ -178,7 +179,7 @@ def run_plan(
     global_random.seed(spec.options.seed)
     # Killed processes' coroutines are closed without their loop and context, which makes frameworks' cleanup raise.
     hook = sys.unraisablehook
-    sys.unraisablehook = lambda unraisable: None if isinstance(unraisable.object, _KILLED) else hook(unraisable)
+    sys.unraisablehook = lambda unraisable: None if _was_suspended(unraisable.exc_traceback) else hook(unraisable)
     plan.compares_states = compare_states
     try:
         plan.begin_run(spec)
@@ -294,3 +295,8 @@ def _merged(spec: Run, nodes: int) -> Run:
         if not fault.other or moved(fault.who) != moved(fault.other)
     ]
     return msgspec.structs.replace(with_options(spec, nodes=nodes), faults=faults)
+
+
+def _was_suspended(traceback: TracebackType | None) -> bool:
+    """Whether an error has left a coroutine or a generator, rather than a finalizer."""
+    return traceback is not None and bool(traceback.tb_frame.f_code.co_flags & _SUSPENDED)
