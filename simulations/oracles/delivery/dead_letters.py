@@ -76,8 +76,8 @@ class FailureOracle:
         self._unordered = unordered
         self._deferred: list[Violation] = []
         """Violations to raise later. Raising them inside a handler would only fail that turn."""
-        self._attempts: dict[tuple[int, int, bytes], int] = {}
-        """Session, incarnation and message -> when its last attempt began."""
+        self._attempts: dict[tuple[int, int, bytes, int], int] = {}
+        """Session, incarnation, message and attempt -> when its last run began. Setting it aside ends only a run."""
         self._tokens: dict[str, str] = {}
         self._dropped: set[tuple[str, int]] = set()
         self._promised: set[tuple[int, Letter]] = set()
@@ -91,8 +91,8 @@ class FailureOracle:
     def attempt(self, process: ParticipantProcess, ctx: Context, backoff: Backoff) -> None:
         """Check that a retry waited for its backoff, unless a restart or rollback intervened."""
         key = (process.truth.session, process.truth.incarnation, ctx.message_id)
-        before = self._attempts.get(key)
-        self._attempts[key] = process.now
+        before = self._attempts.get((*key, ctx.attempt - 1))
+        self._attempts[*key, ctx.attempt] = process.now
         if ctx.attempt == 1:
             return
         shortest = backoff.first * (1 - backoff.jitter) * backoff.factor ** (ctx.attempt - 2)
