@@ -109,6 +109,7 @@ class Rewrites(Guests):
         raise LivenessViolation("L11", "no full epoch commits after the faults have ended")
 
     def _require_reuse(self, cluster: SimulatedCluster, name: str, door: str) -> None:
+        _require_commits(cluster, 1)  # epochs that overlap the last change each store their own copy of it
         before = set().union(*newest_chunks(cluster).values())  # agents share equal chunks
         _restart(cluster, name)
         if written := sum(ref.bytes for ref in newest_chunks(cluster)[door] - before):
