@@ -109,10 +109,10 @@ class Rewrites(Guests):
         raise LivenessViolation("L11", "no full epoch commits after the faults have ended")
 
     def _require_reuse(self, cluster: SimulatedCluster, name: str, door: str) -> None:
-        _require_commits(cluster, 1)  # epochs that overlap the last change each store their own copy of it
-        before = set().union(*newest_chunks(cluster).values())  # agents share equal chunks
+        # Overlapping epochs each have their own copy of a chunk, so the newest one does not name all that is stored.
+        stored = set(cluster.store.as_written.list("packs/"))
         _restart(cluster, name)
-        if written := sum(ref.bytes for ref in newest_chunks(cluster)[door] - before):
+        if written := sum(ref.bytes for ref in newest_chunks(cluster)[door] if pack_key(ref.pack) not in stored):
             raise Violation("L6", f"{door} has not changed, and its restart has stored {written} bytes")
 
     def _require_repair(self, cluster: SimulatedCluster, name: str, door: str) -> None:
