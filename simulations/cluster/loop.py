@@ -137,7 +137,10 @@ class DriverLoop(SimulatedLoop):
 
         end: Callable[[], None]
         time.sleep = virtual_sleep  # type: ignore[assignment]  # only with the types that are usual
-        asyncio._set_running_loop(None)  # noqa: SLF001 - a thread has none, and may run its own
+        task = asyncio.current_task(self)
+        assert task is not None, "a step runs in a task"
+        asyncio._leave_task(self, task)  # noqa: SLF001 - a thread has no task and no loop, and may run its own
+        asyncio._set_running_loop(None)  # noqa: SLF001 - as above
         try:
             result = work()
             if asyncio.iscoroutine(result):
@@ -147,6 +150,7 @@ class DriverLoop(SimulatedLoop):
             end = partial(future.set_exception, error)
         finally:
             asyncio._set_running_loop(self)  # noqa: SLF001 - as above
+            asyncio._enter_task(self, task)  # noqa: SLF001 - as above
             time.sleep = sleep
         self.call_later(sum(slept), lambda: None if future.done() else end())
         return future
