@@ -22,12 +22,15 @@ from simulations.workloads.mixed.people import Users
 from simulations.workloads.mixed.walk import Bill
 from simulations.workloads.replay.tools import People
 from simulations.workloads.replay.workload import Note, Request, SameWay
+from simulations.workloads.write_offs import release_if_blocked
 from simulations.world.event_queue import SECOND
 from simulations.world.state_forms import agent_fields
 from simulations.world.topologies import names_of
 from simulations.world.violations import LivenessViolation, Violation
 
 if TYPE_CHECKING:
+    from logging import LogRecord
+
     from participant import Agent
     from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
@@ -151,6 +154,15 @@ class Mixed(SameWay):
         renamed = self.options.change in {"function", "step"} and ("_fee" in turn.reason or unmatched_in_cleanup)
         if not renamed and not (turn.cause == "in-doubt" and any(name in turn.step for name in WITHOUT_RESOLVER)):
             raise Violation("P11", f"with the same code, somebody has to settle a turn: {turn.reason}")
+
+    def logged(self, record: LogRecord) -> None:
+        """Write off only what a replay may rightly leave out. Any other block after a rollback is a hang.
+
+        A turn that is cancelled at its renamed fee never reaches its later steps. A retry need not return to a service
+        that was down, whose outcome stays unknown.
+        """
+        if self.options.change in {"function", "step"} or "(outcome unknown): service(" in record.getMessage():
+            release_if_blocked(self._outside.cluster.acting, record)
 
     def check_epoch(self, cluster: SimulatedCluster, reader: EpochReader) -> None:
         """Check that each desk's balance is in the unit of its state version."""
