@@ -307,12 +307,13 @@ class Script:
             return False
         if line.sort is Sort.WAIT and self._has_line(line, is_ordered=is_ordered):
             return False  # not every wait can be put off and passed again
-        lines = [] if self.seeks_answers else self._history.lines
+        lines = self._history.lines
         before = set(takewhile(lambda recorded: expiry.of not in recorded.after, lines))
         own = [recorded for recorded in self._by_lane[line.lane] if recorded in before]
-        if any(is_ordered or _is_same(recorded, line) for recorded in own):
+        # A restarted handler may make other requests, so only its answers tell what has come before the expiry.
+        if any((is_ordered and not self.seeks_answers) or _is_same(recorded, line) for recorded in own):
             return False
-        covers_expiry = self._is_complete or len(before) < len(lines)
+        covers_expiry = self._is_complete or (len(before) < len(lines) and not self.seeks_answers)
         # Otherwise the line may have been dropped, and only the number of calls can tell.
         return covers_expiry or calls_before >= expiry.begun
 
