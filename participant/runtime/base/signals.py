@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from contextlib import contextmanager, suppress
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
 from protocol.limits import SAME_SIGNAL_SECONDS
@@ -109,7 +110,8 @@ class Signals:
         loop = self._loop
         if self._first_at is None and loop is not None and loop.is_running():
             self._first_at = now
-            loop.call_soon_threadsafe(self._shut_down, number)
+            # The signal may have interrupted a handler, whose turn would own the shutdown and cancel it.
+            loop.call_soon_threadsafe(self._shut_down, number, context=Context())
         elif self._first_at is None or now - self._first_at > SAME_SIGNAL_SECONDS:
             os._exit(128 + number)  # PID 1 cannot be ended by the signal itself
 
