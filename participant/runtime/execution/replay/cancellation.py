@@ -361,6 +361,8 @@ class RunCancelling:
 
     def nested_runs(self) -> NestedRuns:
         """Whether the cancellation must wait for a request to be sent again, or for a step to replay nested steps."""
+        if self._state.sagas is not None and self._state.sagas.ledger_reads:
+            return NestedRuns.WAITING  # the compensation that follows may have begun before the cancellation
         for owner, operation in self._open_calls():
             if owner._records.exist and self._is_being_sent(operation):
                 return NestedRuns.WAITING  # for the effect ledger

@@ -222,7 +222,11 @@ class StepAction(LiveAction):
             # The handler has stopped waiting, so only the effect ledger knows the rest.
             steps = cast("StepRunner", self._context.host.steps)
             was_refused_inside = await self._wait_for_callees(call)
-            entry = await steps.entry(self._token(call))
+            self._sagas.ledger_reads += 1
+            try:
+                entry = await steps.entry(self._token(call))
+            finally:
+                self._sagas.ledger_reads -= 1
             if entry is None or not entry.ended:
                 record = Record.NONE if entry is None else _RECORD_OF_CLAIM[entry.state]
                 is_unknown = bool(self._context.host.unreachable_ledgers or steps.dispatcher.gaps.open)

@@ -67,6 +67,8 @@ class TurnSagas:
         """By task: who wants to know the operation that it is about to execute."""
         self.dropped_change = ""
         """Describes a change that was made in a compensated block."""
+        self.ledger_reads = 0
+        """How many actions are being looked up. A replay is not stuck meanwhile."""
         self.has_compensated = False
         """Whether a block has ended by being compensated, even if it had no actions."""
         self.has_ended = False
