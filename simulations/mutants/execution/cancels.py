@@ -190,6 +190,8 @@ def steps_start_during_cleanup(patcher: Patcher) -> None:
         return True
 
     patcher.method(HandlerRun, "waits_for", lambda _: is_wanted)
+    # Only a cancellation that waits for no running step can overtake a tool, as that of a chat or a saga does.
+    patcher.method(RunCancelling, "waits_for_effects", lambda _: lambda self: False)
 
 
 @mutant("steps-outrun-the-cancellation", caught_by="I47", **setups.SUB_AGENTS, faults=(), world=setups.MANY_JOBS)
