@@ -252,7 +252,10 @@ class UndoneWatch:
                 return False  # its name and ordinal are those of another turn
             position = positions.get(entry.token, (entry.kind.value, entry.name, entry.ordinal, entry.key))
             was_requested = position not in matcher.unmatched and position not in matcher.released_guesses
-            return run.history.was_abandoned(position) and (is_due or was_requested)
+            if run.history.was_abandoned(position):
+                return is_due or was_requested
+            # A crash may have lost that record. This run has then made the call, and cancelled it before its start.
+            return is_due and was_requested and position in matcher.earlier
 
         entries = map(watched.undone.unassigned_entry, watched.work.effects_of(context.turn_id))
         return [entry for entry in entries if entry is not None and is_given_up(entry)]
