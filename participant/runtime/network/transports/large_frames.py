@@ -55,14 +55,17 @@ class Reassembler:
 
     def __init__(self) -> None:
         self._data = bytearray()
+        self._length = 0
 
     def add(self, piece: bytes) -> bytes | None:
         """Returns the frame if this piece completes it. A piece that does not fit is dropped with its frame."""
         if len(piece) <= _HEADER.size:
             return None
         _, length, offset = _HEADER.unpack_from(piece)
-        if offset != len(self._data):
+        # After a loss, a piece of a later frame may begin exactly where the last one has ended.
+        if offset != len(self._data) or length != self._length:
             self._data.clear()
+        self._length = length
         if offset != len(self._data) or not offset + len(piece) - _HEADER.size <= length <= FRAME_BYTES_MAX:
             return None
         self._data += memoryview(piece)[_HEADER.size :]

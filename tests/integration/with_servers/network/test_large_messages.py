@@ -190,6 +190,12 @@ def test_a_frame_that_has_lost_a_piece_is_dropped_and_the_next_one_arrives():
     assert list(filter(None, map(joiner.add, [*wrong, first, second, third]))) == [PICTURE[:250]]
 
 
+def test_the_start_of_one_frame_is_not_joined_with_the_end_of_another():
+    start, *_ = pieces(PICTURE[:250], 100)
+    _, end = pieces(PICTURE[300:450], 100)
+    assert list(map(Reassembler().add, [start, end])) == [None, None]
+
+
 def test_frame_is_not_retransmitted_before_its_timeout(monkeypatch):
     def frame(first, ack):
         numbers = dict.fromkeys(("incarnation", "source_session", "target_session", "epoch", "count"), 1)
