@@ -202,7 +202,7 @@ class LogReader(_Reader, kind="source", history=False):
                 f"Retry to deliver the other {len(remains.records)}: its steps are not repeated. "
                 "Its outputs become dead letters, because their sinks may already have them. "
                 "The agent may then wait for `cleancut steps settle`: give --take-recorded for a step that took the "
-                "whole batch, and --did-not-happen for a deleted record's step that is left over, which does not "
+                "whole batch, and --leave-standing for a deleted record's step that is left over, which does not "
                 "run it again. For agents without steps or outputs, set reroute=True"
             )
         Router(ctx, self._driver).send_remains(remains)

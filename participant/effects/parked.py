@@ -42,6 +42,8 @@ class Parked(Plain, frozen=True, kw_only=True):
     """The replay does not reach the step. Otherwise it does, and the step is in doubt or has other arguments."""
     lacks_outcome: bool = False
     """The step has diverged from a call that is itself in doubt."""
+    can_take_recorded: bool = True
+    """False if the new call is certainly not the recorded one: one is a saga's action, and the other a compensation."""
 
     @property
     def awaits_outcome(self) -> bool:

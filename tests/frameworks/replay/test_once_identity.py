@@ -197,7 +197,7 @@ class Invoice:
     "pay", [lambda number: Invoice(number).pay(), lambda number: current().step(Invoice(number).plain_pay)]
 )
 async def test_by_default_another_object_does_not_get_the_record(tmp_path, pay):
-    assert "--did-not-happen" in await replayed(tmp_path, pay, "A", "B")
+    assert "--leave-standing" in await replayed(tmp_path, pay, "A", "B")
     assert PAID == ["A"]
 
 

@@ -21,6 +21,7 @@ from coordinator.cli.commands.agents.steps_gap import close_gap
 from coordinator.cli.display.output import field, format_time, items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.local import local_option, reader
+from protocol.control.operator_requests import DIVERGED
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -86,6 +87,10 @@ def list_effects(
                 spare=("BY", "CLAIMED", "TASK", "ARGUMENTS"),
             )
             print_task_hint(rows)
+            if any(field(step, "left_over") for step in rows):
+                note("a left-over step: `steps settle --leave-standing` makes the call that the replay wants")
+            if any(field(step, "standing") == DIVERGED and field(step, "can_take_recorded") for step in rows):
+                note("`steps settle --take-recorded` skips the call that the replay wants, which then never happens")
         else:
             say("nothing is in doubt" if in_doubt else "no effects")
         print_next_page(document)
@@ -96,7 +101,10 @@ def list_effects(
 @click.argument("tokens", nargs=-1, metavar="[TOKEN]...")
 @click.option("--result", metavar="JSON", help="The call took effect and returned this value; use null for no value.")
 @click.option("--did-not-happen", is_flag=True, help="The call did not take effect; run it again.")
-@click.option("--take-recorded", is_flag=True, help="The step diverged; use its recorded result.")
+@click.option(
+    "--take-recorded", is_flag=True, help="The step diverged; use its recorded result, and skip the new call."
+)
+@click.option("--leave-standing", is_flag=True, help="The step is left over; it stays done, and the new call is made.")
 @click.option("--attempt", metavar="ID", help="The attempt that you have checked. Needed once a step was called again.")
 @click.option("--all", "every", is_flag=True, help="Every step that waits for this kind of decision.")
 @click.option("--agent", metavar="PATTERN", help="Filter: the agent, such as shop/ann or 'shop/*'.")
@@ -114,6 +122,7 @@ def settle(
     result: str | None,
     did_not_happen: bool,
     take_recorded: bool,
+    leave_standing: bool,
     attempt: str | None,
     every: bool,
     check: bool,
@@ -124,8 +133,8 @@ def settle(
 
     First check what happened in the external system, which was sent the token. The first decision is final. Pass
     tokens, unique prefixes of them, or filters. With several tokens or with filters, --result and --did-not-happen
-    apply to steps in doubt, and --take-recorded to diverged ones. --did-not-happen then applies to steps that the code
-    no longer reaches only with --left-over.
+    apply to steps in doubt, and --take-recorded to diverged ones. To steps that the code no longer reaches, these
+    then apply only with --left-over.
 
     A step that is in doubt again after --did-not-happen needs a new check. So its decision must be confirmed at the
     prompt, or name its --attempt. A repeated command therefore cannot make a call twice.
@@ -135,12 +144,15 @@ def settle(
         raise Failure(Exit.USAGE, "a filter is empty", "use --all to settle every step")
     if bool(tokens) == (every or wanted != Filter()):
         raise Failure(Exit.USAGE, "give either tokens, or filters or --all", "see `cleancut steps list --in-doubt`")
-    if (result is not None) + did_not_happen + take_recorded != 1:
+    if (result is not None) + did_not_happen + take_recorded + leave_standing != 1:
         raise Failure(
             Exit.USAGE,
-            "pass exactly one of: --result JSON, --did-not-happen or --take-recorded",
+            "pass exactly one of: --result JSON, --did-not-happen, --take-recorded or --leave-standing",
             "`cleancut steps list --in-doubt` says what is known",
         )
+    if leave_standing:  # the API has one decision for "make the call"
+        did_not_happen = True
+        wanted = wanted._replace(left_over=True)
     body: dict[str, Any] = {"did_not_happen": True} if did_not_happen else {"take_recorded": True}
     if result is not None:
         body = {"result": parse_json("--result", result)}
@@ -152,7 +164,14 @@ def settle(
         return
     (token,) = named
     asks = not (yes or session.as_json) and sys.stdin.isatty() and sys.stderr.isatty()
-    shown = row_of(session, "effects", token, in_doubt=1) if asks or attempt is None else None
+    shown = row_of(session, "effects", token, in_doubt=1) if asks or leave_standing or attempt is None else None
+    if leave_standing and not field(shown, "left_over"):
+        raise Failure(
+            Exit.REFUSED,
+            f"no turn waits for {token} as a left-over step",
+            "see `cleancut steps list --in-doubt`",
+            code="not-parked",
+        )
     if asks:
         _confirm(shown, result, did_not_happen=did_not_happen)
     elif field(shown, "called_again"):
@@ -168,6 +187,10 @@ def settle(
     row = field(document, "effect")
     already = " already" if field(document, "duplicate") else ""
     outcome = "its recorded result is taken" if take_recorded else f"{state_of(row)}{already}"
+    if take_recorded and field(shown, "call"):
+        outcome += f", and {shown['call']} is skipped"
+    elif did_not_happen and field(shown, "left_over"):
+        outcome = f"it stays done, and the turn continues with {shown['call']}"
     say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {outcome}")
 
 
@@ -183,6 +206,8 @@ def _confirm(row: Any, result: str | None, *, did_not_happen: bool) -> None:  # 
         note("It was called again after an earlier decision. This is about the new call.")
     if field(row, "state") == "done" and (result is not None or (did_not_happen and not field(row, "left_over"))):
         return  # it will be refused, with the reason
+    if result is None and not did_not_happen and field(row, "can_take_recorded") is False:
+        return  # likewise
     if did_not_happen:
         note(f"{agent} will call {call} now. If it has happened before, it then happens twice.")
     elif result is None:

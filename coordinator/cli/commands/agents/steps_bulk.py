@@ -23,7 +23,7 @@ _SECONDS_PER_STEP: Final = 0.05
 """Each decision asks a participant twice, and the leader allows 50 requests a second."""
 _CONSEQUENCES: Final = {
     "did_not_happen": "Each call is made now. One that did take effect then happens twice.",
-    "take_recorded": "No call is made. Each turn continues with its recorded result.",
+    "take_recorded": "Each CALL is skipped, and never happens. Its turn continues with the recorded result.",
     "result": "No call is made. Each turn continues with the given result.",
 }
 
@@ -53,11 +53,14 @@ class Filter(NamedTuple):
 
     def allows(self, decision: str, row: dict[str, Any]) -> bool:
         """Whether a decision applies to a row."""
+        is_deliberate = self.left_over or len(self.tokens) == 1
         if decision == "take_recorded":
-            return bool(row["standing"] == DIVERGED)
+            if field(row, "unmatched") and not is_deliberate:
+                return False  # the new call may be another action, which a broad filter must not skip by accident
+            return bool(row["standing"] == DIVERGED) and field(row, "can_take_recorded") is not False
         if decision == "did_not_happen" and row["left_over"]:
             # The old step certainly happened, so a broad filter must not run its replacement by accident.
-            return self.left_over or len(self.tokens) == 1
+            return is_deliberate
         return bool(row["standing"] == IN_DOUBT)
 
 

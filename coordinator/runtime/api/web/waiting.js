@@ -141,6 +141,19 @@ function StepInDoubt({ row, decide }) {
         </p>
       <//>
     `;
+  const takeButton = html`
+    <${ActionButton}
+      label="Take the recorded result"
+      danger
+      prompt="Continue with the recorded result?"
+      confirmLabel="Take it"
+      action=${() => settle("take_recorded")}
+    >
+      <p>Nothing is called for this step. ${row.agent} continues with the result of</p>
+      <${Quoted}>${recordedCall}<//>
+      <p>If <code>${call}</code> is another action, such as another payment, it will never happen.</p>
+    <//>
+  `;
   const confirmation = (json) => ({
     prompt: "Are you sure that it happened?",
     confirmLabel: "Yes, it happened",
@@ -170,17 +183,7 @@ function StepInDoubt({ row, decide }) {
             ${"result" in row && html`<${Tree} value=${row.result} />`}
             <div class="row">
               ${rerunButton}
-              <${ActionButton}
-                label="Take the recorded result"
-                danger
-                prompt="Continue with the recorded result?"
-                confirmLabel="Take it"
-                action=${() => settle("take_recorded")}
-              >
-                <p>Nothing is called for this step. ${row.agent} continues with the result of</p>
-                <${Quoted}>${recordedCall}<//>
-                <p>If <code>${call}</code> is another action, such as another payment, it will never happen.</p>
-              <//>
+              ${row.can_take_recorded !== false && takeButton}
             </div>
           `
         : html`

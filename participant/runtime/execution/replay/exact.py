@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from participant.agents.calls.answers import rejection_in
+from participant.agents.hosting.cancelling import COMPENSATION_LANE
 from participant.agents.replay import acceptance
 from participant.agents.replay.binding import Sort
 from participant.agents.replay.events import Accepted, Halt, Proceeding, Requested
@@ -249,9 +250,12 @@ class ExactReplay:
             return f"{has_recorded}, but this code goes on to {_with_length(line)} without it. {keep}"
         if recorded.name != line.name and recorded.sort is line.sort is Sort.STEP and recorded.values == line.values:
             old_name = recorded.name.removeprefix(step_name(""))
+            edit = f"pass name={old_name!r}"
+            if line.lane.startswith(COMPENSATION_LANE):  # the name= of a saga's step names its action
+                edit = f"keep the name {old_name} until the open turns have ended"
             return (
                 f"{has_recorded}, but this code asks for {line.name} with the same values. "
-                f"If only its function was renamed, pass name={old_name!r}. Otherwise use `if ctx.patched(NAME):`"
+                f"If only its function was renamed, {edit}. Otherwise use `if ctx.patched(NAME):`"
             )
         if recorded.name != line.name:
             return (

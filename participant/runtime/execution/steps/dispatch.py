@@ -317,6 +317,7 @@ class Dispatcher:
             lacked_patch=partial(was_asked_without_patch, state.run.records),
             has_later_effects=partial(state.run.unreached.exist, Moment.ASKING_AGAIN),
             beginning=host.in_lifecycle_turn,
+            in_compensation=IN_COMPENSATION.get(),
             unheard=[name for name in host.unreachable_ledgers if name not in self.gaps.closed],
             gap=self.gaps.open,
             undone="" if state.undone is None else state.undone[0].token,

@@ -149,6 +149,8 @@ async def settle(
         case TakeRecorded():
             if parked is None:
                 raise Refused("not-parked", f"no turn is parked on step {token[:64]!a}; see `cleancut steps list`")
+            if not parked.can_take_recorded:
+                raise Refused("no-result", f"{parked.call} cannot take the result of that step. {parked.reason}")
             return await accept(parked, parked.intent, "its recorded result is taken")
         case _:
             assert_never(settlement)

@@ -23,7 +23,7 @@ async def test_the_cause_is_told_apart_and_the_choice_that_skips_a_call_comes_la
     async with redeployed(tmp_path, old, new) as turn:
         await turn.accept_code()
         advice = turn.parked.reason
-        assert advice.index("ctx.patched") < advice.index("--did-not-happen") < advice.index("--take-recorded")
+        assert advice.index("ctx.patched") < advice.index("--leave-standing") < advice.index("--take-recorded")
         assert ('name="pay"' in advice) == unmatched
         (step,) = (await turn.cluster.client.task("go").status()).unsettled
         assert step.cause == "diverged"

@@ -31,3 +31,12 @@ def test_a_broad_filter_never_runs_the_replacement_of_a_finished_step():
     assert not Filter().allows("did_not_happen", left_over)
     assert not Filter(tokens=frozenset({"a" * 32, "c" * 32})).allows("did_not_happen", left_over)
     assert Filter(left_over=True).allows("did_not_happen", left_over)
+
+
+def test_a_broad_filter_never_skips_the_call_after_a_left_over_step():
+    diverged = ROW | {"standing": "diverged"}
+    left_over = diverged | {"left_over": True, "unmatched": True}
+    assert Filter().allows("take_recorded", diverged)
+    assert not Filter().allows("take_recorded", left_over)
+    assert Filter(left_over=True).allows("take_recorded", left_over)
+    assert not Filter(left_over=True).allows("take_recorded", left_over | {"can_take_recorded": False})

@@ -1,0 +1,134 @@
+"""Accepted code no longer reaches a saga's action. No decision lets a compensation count as done without running."""
+
+import pytest
+
+from cleancut import DidNotHappen, Refused, Rejected, TakeRecorded
+from tests.support.edited_shop import edited_shop
+
+pytestmark = pytest.mark.parametrize("agent", ["purchase/1", "buyer/1"])
+
+PRICE = 40_250
+DISCOUNT = 500
+CARD: list[int] = []
+NIGHTS: set[int] = set()
+
+
+@pytest.fixture(autouse=True)
+def empty_books():
+    CARD.clear()
+    NIGHTS.clear()
+
+
+async def book_night(night):
+    NIGHTS.add(night)
+
+
+async def cancel_night(night):
+    NIGHTS.remove(night)
+
+
+async def charge(cents):
+    CARD.append(cents)
+
+
+async def refund(cents):
+    CARD.append(-cents)
+
+
+async def pay_back(cents):
+    CARD.append(-cents)
+
+
+def trip(nights):
+    async def body(ctx):
+        async with ctx.saga() as saga:
+            for night in range(nights):
+                await saga.step(book_night, night, compensate=cancel_night)
+            await saga.step(charge, PRICE, compensate=refund)
+            await ctx.ask("Keep it?", answer=bool)
+
+    return body
+
+
+async def accept(shop):
+    await shop.team.accept_code(await shop.blocked())
+    await shop.cluster.advance(5)
+
+
+async def cancel_under_accepted_code(shop, agent, body):
+    await shop.start(agent)
+    await shop.deploy(body)
+    await shop.cluster.task(agent).cancel()
+    await accept(shop)
+
+
+def parked(shop):
+    (turn,) = shop.cluster.participants["p1"].parked
+    return turn
+
+
+async def test_a_refund_cannot_take_the_result_of_a_booking(tmp_path, agent):
+    async with edited_shop(tmp_path, trip(nights=3)) as shop:
+        await cancel_under_accepted_code(shop, agent, trip(nights=2))
+        turn = parked(shop)
+        assert "--leave-standing" in turn.reason
+        assert "--take-recorded" not in turn.reason
+        assert "name=" not in turn.reason
+        with pytest.raises(Refused, match=r"refund\(40250\) cannot take the result"):
+            await shop.cluster.settle(turn.token, TakeRecorded())
+
+        await shop.cluster.settle(turn.token, DidNotHappen())
+        await shop.cluster.advance(5)
+        (failure,) = (await shop.cluster.task(agent).status()).failures
+        assert "book_night" in failure.reason
+    assert CARD == [PRICE, -PRICE]
+    assert NIGHTS == {2}
+
+
+async def test_a_compensation_is_not_taken_for_an_action_with_the_same_function(tmp_path, agent):
+    def transfer(*, pays_out):
+        async def body(ctx):
+            async with ctx.saga() as saga:
+                await saga.step(charge, PRICE, compensate=refund)
+                if pays_out:
+                    await saga.step(refund, DISCOUNT, compensate=charge)
+                await ctx.ask("Keep it?", answer=bool)
+
+        return body
+
+    async with edited_shop(tmp_path, transfer(pays_out=True)) as shop:
+        await cancel_under_accepted_code(shop, agent, transfer(pays_out=False))
+        turn = parked(shop)
+        assert "--take-recorded" not in turn.reason
+        with pytest.raises(Refused, match="cannot take the result"):
+            await shop.cluster.settle(turn.token, TakeRecorded())
+        await shop.cluster.settle(turn.token, DidNotHappen())
+        await shop.cluster.advance(5)
+    assert CARD == [PRICE, -DISCOUNT, -PRICE]
+
+
+async def test_a_renamed_compensation_keeps_its_result(tmp_path, agent):
+    def declined(compensation):
+        async def body(ctx):
+            try:
+                async with ctx.saga() as saga:
+                    await saga.step(charge, PRICE, compensate=compensation)
+                    raise Rejected("declined")
+            except Rejected:
+                await ctx.ask("Sorry", answer=bool)
+            return "declined"
+
+        return body
+
+    async with edited_shop(tmp_path, declined(refund)) as shop:
+        await shop.start(agent)
+        await shop.deploy(declined(pay_back))
+        (held,) = await shop.blocked()
+        assert "keep the name refund" in held.reason
+        await accept(shop)
+        turn = parked(shop)
+        assert "name=" not in turn.reason
+        await shop.cluster.settle(turn.token, TakeRecorded())
+        await shop.approve_all()
+        assert await shop.result(agent) == "declined"
+    assert CARD == [PRICE, -PRICE]
