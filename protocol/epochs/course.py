@@ -36,6 +36,8 @@ class Course(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     """The newest claim whose executions are all counted in `runs`."""
     repeatable: bool = False
     """The step is declared `repeatable`, so it is no side effect. Always False below data format 8."""
+    compensated: bool = False
+    """Only in the history: a saga has compensated the step, or it is a compensation that has succeeded."""
 
     def __hash__(self) -> int:
         """Dead letters are hashed with their steps. This is safe because a finished step's course never changes."""

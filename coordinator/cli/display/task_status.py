@@ -106,6 +106,12 @@ def print_status(status: Any) -> None:
     _print_first(("WAITS AT", "FOR", "UNTIL"), waits, "task show")
     failures = [(row["agent"], row["type"], row["reason"]) for row in status["failures"]]
     _print_first(("FAILED AT", "MESSAGE", "REASON"), failures, "dead-letters list")
+    failed = next((row["agent"] for row in status["failures"] if row.get("retryable", True)), None)
+    if failed and status["state"] == "cancelled":
+        note(
+            "a failed message cleans up, and compensates its saga, only when it runs again: "
+            f"`cleancut dead-letters retry --agent {failed}`, or `cleancut agent resume {failed}` if that has stopped"
+        )
     questions = [(row["agent"], row["token"], value(row["question"])) for row in status["questions"]]
     _print_first(("ASKED BY", "TOKEN", "QUESTION"), questions, "questions list")
     steps = [(row["agent"], row["token"], f"{row['step']} ({row['cause']})") for row in status["unsettled"]]

@@ -40,10 +40,14 @@ def matters_to_cancellation(turn: Turn) -> bool:
 
 
 def effects_in(turns: Sequence[Turn]) -> list[TaskEffect]:
-    """List the side effects and outputs of ordered records. No state shows uncommitted ones, so they come first."""
+    """List the side effects and outputs of ordered records. No state shows uncommitted ones, so they come first.
+
+    What a saga has compensated is left out, with its compensation.
+    """
     # A turn has a record for each retry and rollback, and these repeat its steps.
     by_turn: dict[tuple[str, bytes], dict[object, TaskEffect]] = {}
     committed = set()
+    compensated = set()
     for turn in turns:
         agent = turn.message.target
         key = agent, turn.message.turn_id
@@ -52,7 +56,12 @@ def effects_in(turns: Sequence[Turn]) -> list[TaskEffect]:
             committed.add(key)
         for step in turn.steps:
             position = step.name, step.ordinal, step.arguments
-            if step.kind != "step" or (position in effects and effects[position].state == "done"):
+            if step.course is not None and step.course.compensated:
+                compensated.add((key, position))
+                effects.pop(position, None)
+            if step.kind != "step" or (key, position) in compensated:
+                continue
+            if position in effects and effects[position].state == "done":
                 continue
             if step.course is not None and step.course.repeatable:
                 continue

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from participant.agents.failures.side_effects import Effect, has_acted, side_effects
 from participant.agents.replay.history import calls_in, failed_calls_in
-from participant.agents.sagas.stored import compensated_in
+from participant.agents.sagas.stored import compensated_in, stored_actions, told_apart
 from participant.effects.entries import Kind, State, plain_name, step_around
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
@@ -76,7 +76,7 @@ def why_unendable(host: AgentHost) -> str:
     return ""
 
 
-def effects_of(host: AgentHost, entries: Iterable[Entry]) -> Effects:
+def effects_of(host: AgentHost, entries: Sequence[Entry]) -> Effects:
     """Return all that the first message's turn may have done outside. `entries` are its own in the effect ledger."""
     turn_id = host.mailbox[0][0].turn_id
     journal = host.journals.get(turn_id, {})
@@ -96,6 +96,9 @@ def effects_of(host: AgentHost, entries: Iterable[Entry]) -> Effects:
             effects[Kind.STEP, host.parked.step, -1, b""] = in_doubt
     for position in compensated_in(host, turn_id, journal.values(), effects):
         effects.pop(position, None)
+    for position, call in told_apart(stored_actions(journal.values()), journal.values(), entries).items():
+        if position in effects:
+            effects[position] = effects[position]._replace(name=call)
     for entry in journal.values():
         is_child_start = (CALL, entry.name, 0, entry.key) in journal
         if entry.kind in {SEND, OUTPUT} and not is_child_start:

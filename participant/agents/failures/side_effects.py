@@ -128,6 +128,11 @@ def advise_repeatable(effects: Effects) -> str:
     return f"If {which} only reads, pass repeatable=True, which allows it to run twice"
 
 
+def advise_giving_up(agent: str) -> str:
+    """Say how to give up a failed message, wherever its policy puts it. Work by hand must come after that."""
+    return f"Run `cleancut turns end {agent}` if the agent has stopped, or else drop the dead letter"
+
+
 def _names(names: Iterable[str]) -> str:
     distinct = list(dict.fromkeys(names))
     more = f" and {len(distinct) - _NAMED_MAX} more" if len(distinct) > _NAMED_MAX else ""

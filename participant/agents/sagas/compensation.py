@@ -22,6 +22,7 @@ from participant.agents.steps.binding import binding_error
 from participant.agents.steps.codec import Codec
 from participant.agents.steps.options import OPTION_NAMES, describe_function
 from participant.agents.steps.rules import EVERYTHING, REFUSE, InDoubt, WithSteps
+from participant.effects.entries import shown_arguments
 from protocol.errors import misuse
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.sagas.arguments import Arguments
     from participant.agents.steps.options import StepOptions
+    from participant.agents.steps.rules import StepCall
 
 _ACTION_TOKEN: Final = "action_token"  # noqa: S105 - the name of a parameter
 _ACTION_RESULT: Final = "action_result"
@@ -109,6 +111,12 @@ class StepCompensation:
             diverged="replay" if self._options.diverged == "replay" else REFUSE,
             **keywords,
         )
+
+    def show_arguments(self, call: StepCall, stored: Arguments) -> None:
+        """Show the step like its action, and not by the ``intent=`` that `start` has made up for it."""
+        if self._asks_for and self._options.intent is EVERYTHING:
+            arguments, keywords = stored
+            call.shown = shown_arguments((*arguments, *keywords.values()))
 
 
 class SharedVariables:

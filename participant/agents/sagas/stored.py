@@ -8,26 +8,29 @@ An action is stored in two parts:
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from participant.agents.replay.history import actions_in
-from participant.effects.entries import Kind, step_around
+from participant.effects.entries import Kind, shown_call, step_around
 from protocol.calls import CALL
+from protocol.control.alerts import one_line
 from protocol.epochs.journal import Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from participant.agents.hosting.host import AgentHost
+    from participant.effects.entries import Entry
     from protocol.epochs.journal import FinishedStep
 
 _NAMED_MAX: Final = 8
 _STANDING_MAX: Final = 50
-"""With this, a dead letter fits into one row of a response."""
+_CALL_CHARS_MAX: Final = 80
+"""With these, a dead letter fits into one row of a response."""
 
 
 class Phase(StrEnum):
@@ -72,9 +75,28 @@ def stored_actions(journal: Iterable[FinishedStep]) -> list[Action]:
     return [decode_action(action) for action in actions_in(journal).values()]
 
 
-def standing_names(journal: Iterable[FinishedStep]) -> tuple[str, ...]:
+def told_apart(
+    actions: Collection[Action], journal: Iterable[FinishedStep], entries: Iterable[Entry] = ()
+) -> dict[Position, str]:
+    """Name with their arguments the steps that share their name with another action, as ``book_night(2)``.
+
+    After a crash, only the turn's `entries` in the effect ledger have the steps that no replay has reached.
+    """
+    shown = {(entry.kind.value, entry.name, entry.ordinal, entry.key): entry.shown for entry in entries}
+    shown |= {step.position: step.shown for step in journal if step.kind == Kind.STEP}
+    counts = Counter(action.name for action in actions)
+    return {
+        action.position: one_line(shown_call(action.name, shown[action.position]), _CALL_CHARS_MAX)
+        for action in actions
+        if counts[action.name] > 1 and action.position in shown
+    }
+
+
+def standing_names(journal: Collection[FinishedStep]) -> tuple[str, ...]:
     """Name the actions that stand although their block has not completed, last first."""
-    names = [action.name for action in reversed(stored_actions(journal)) if action.stands]
+    actions = stored_actions(journal)
+    calls = told_apart(actions, journal)
+    names = [calls.get(action.position, action.name) for action in reversed(actions) if action.stands]
     if len(names) > _STANDING_MAX:
         names[_STANDING_MAX:] = [f"{len(names) - _STANDING_MAX} more"]
     return tuple(names)

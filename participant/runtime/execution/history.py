@@ -30,6 +30,7 @@ from participant.agents.exchanges.status import status_of
 from participant.agents.hosting.blockage import blockage_of
 from participant.agents.persistence.history import RECORD_BYTES_MAX, make_readable, redactor_of, shortened
 from participant.agents.replay.history import failed_calls_in
+from participant.agents.sagas.stored import compensated_in
 from participant.runtime.base.backoff import Backoff
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import THREADS_MAX, DaemonThreads, in_thread
@@ -37,6 +38,7 @@ from participant.runtime.execution.scheduling.suspension import awaited_messages
 from protocol.calls import ANSWER_TYPE, CALL, CANCELLED, CHILD, decode_answer
 from protocol.control.alerts import INCOMPLETE_HISTORY, Alert, one_line
 from protocol.envelope import MIGRATION_TYPE, Envelope
+from protocol.epochs.course import Course
 from protocol.epochs.journal import ACCEPTED, CANCEL, FAILURE, REPLAY_HISTORY
 from protocol.errors import describe
 from protocol.history.names import TOMBSTONES, TURNS
@@ -46,6 +48,7 @@ from protocol.history.records import (
     FORGOTTEN,
     NOTES,
     RUNNING,
+    SAGA,
     SKIPPED,
     WAITING,
     Step,
@@ -180,6 +183,12 @@ def _marks_from(blocks: Iterable[Block], agent: str, number: int) -> Iterator[Tu
                 yield replace(turn, message=message, steps=marks, sends=[], timers=[], outputs=[])
 
 
+def _as_compensated(step: Step) -> Step:
+    if step.kind == CALL:
+        return step
+    return replace(step, course=replace(step.course or Course(exact=False), compensated=True))
+
+
 def _running_at(host: AgentHost) -> Iterator[Envelope]:
     """Iterate over an agent's unhandled task messages that are not waiting for a person."""
     messages = (message for message, _ in host.unhandled() if message.version and message.origin)
@@ -221,6 +230,8 @@ class Recorder(Part):
         self._redactors: dict[type, Callable[[Turn], Turn] | None] = {}
         self._answered: dict[str, dict[bytes, int]] = {}
         """Agent -> when each call of its running turn got its answer."""
+        self._compensated: dict[str, Collection[Position]] = {}
+        """By agent: what the sagas of the run that has just closed have compensated. A commit's journal lacks that."""
         self._failures: dict[str, dict[Position, Step]] = {}
         """Each agent's failed and abandoned calls, from `closing` until the turn's record is built."""
         self._listed: dict[bytes, int] = {}
@@ -272,6 +283,7 @@ class Recorder(Part):
             return
         for host in hosts:
             self._failures.pop(host.id, None)
+            self._compensated.pop(host.id, None)
 
     def entered(self, effect: EnterTopology) -> None:
         if not effect.first:
@@ -296,6 +308,8 @@ class Recorder(Part):
     def closing(self, host: AgentHost, run: Run) -> None:
         if failures := run.failed_calls(over=True):
             self._failures[host.id] = failures | self._failures.get(host.id, {})
+            if run.sagas is not None:
+                self._compensated[host.id] = run.sagas.compensated
 
     def skipped(self, host: AgentHost, questions: Mapping[Position, Step]) -> None:
         self._failures[host.id] = dict(questions)
@@ -324,7 +338,8 @@ class Recorder(Part):
         if result.sends:
             turn.sends = [delivery[0] for delivery in result.sends]
         if result.steps or self._failures:
-            turn.steps = self._steps(result.steps, self._failures.pop(host.id, {}), self._answered.pop(host.id, {}))
+            failures = self._failures.pop(host.id, {})
+            turn.steps = self._steps(host, turn, result.steps, failures, self._answered.pop(host.id, {}))
         if result.timers:
             turn.timers = [timer[:2] for timer in result.timers]
         if result.outputs:
@@ -348,7 +363,7 @@ class Recorder(Part):
         if outcome == CANCELLED:
             turn.by = next((step.shown for step in steps if step.kind == CANCEL), "")
         failures = self._failures.pop(host.id, None) or failed_calls_in(steps)
-        turn.steps = self._steps(steps, failures, self._answered.pop(host.id, {}))
+        turn.steps = self._steps(host, turn, steps, failures, self._answered.pop(host.id, {}))
         self._add(host, turn)
 
     def discarded(self, cls: type[Agent], message: Envelope, by: str) -> None:
@@ -426,10 +441,15 @@ class Recorder(Part):
         self._ended = now
         return number
 
-    @staticmethod
     def _steps(
-        journal: Iterable[FinishedStep], failures: dict[Position, Step], answered: dict[bytes, int]
+        self,
+        host: AgentHost,
+        turn: Turn,
+        journal: Collection[FinishedStep],
+        failures: dict[Position, Step],
+        answered: dict[bytes, int],
     ) -> list[Step]:
+        compensated = self._compensated_in(host, turn, journal, failures) if failures else ()
         steps = []
         for entry in (record for record in journal if record.kind not in {REPLAY_HISTORY, CANCEL, FAILURE, ACCEPTED}):
             if entry.kind == CALL and entry.shown == CHILD:
@@ -442,8 +462,22 @@ class Recorder(Part):
                 step = failure
             elif failure is not None:
                 step = merge_step(failure, step)
-            steps.append(step)
-        return [*steps, *failures.values()]
+            steps.append(_as_compensated(step) if entry.position in compensated else step)
+        for position, step in failures.items():
+            steps.append(_as_compensated(step) if position in compensated else step)
+        return steps
+
+    def _compensated_in(
+        self, host: AgentHost, turn: Turn, journal: Collection[FinishedStep], failures: dict[Position, Step]
+    ) -> Collection[Position]:
+        if turn.outcome != "open":
+            of_run = self._compensated.pop(host.id, ())
+        else:
+            run = None if host.turn is None else host.turn.context.run
+            of_run = () if run is None or run.sagas is None else run.sagas.compensated
+        if not any(step.kind == SAGA for step in failures.values()):
+            return ()
+        return {*of_run, *compensated_in(host, turn.message.turn_id, journal, failures)}
 
     def _encoded(self, host: AgentHost | None, turn: Turn) -> tuple[Turn, bytes]:
         if turn.reason:
@@ -877,7 +911,7 @@ class Recorder(Part):
                     for position, step in failures.items()
                     if (step.kind, step.state) != ("question", "open")
                 }
-                turn.steps = self._steps(journal, failures, self._answered.get(host.id, {}))
+                turn.steps = self._steps(host, turn, journal, failures, self._answered.get(host.id, {}))
                 turn.steps += [
                     Step(
                         "question",

@@ -158,6 +158,8 @@ def drop(
         for identity, actions in body["standing"].items():
             note(f"{identity}: these stay uncompensated: {', '.join(actions)}")
     _decide(session, "drop", "dropped", body)
+    if body.get("standing"):
+        note("a caller's own saga stands too: to compensate it, cancel its task, and then retry its dead letter")
 
 
 @click.command()
@@ -235,6 +237,8 @@ def _decide(session: Session, verb: str, done: str, body: dict[str, Any]) -> Non
         "POST", "dead-letters", verb, body=body, repeatable=False, timeout=session.given.timeout or DECISION_SECONDS
     )
     _print_result(session, document, f"{done} {plural(field(document, 'count'), 'dead letter')}")
+    if verb == "drop" and "agent" in body and not field(document, "count"):
+        note(f"a message that has stopped its agent is no dead letter: see `cleancut turns end {body['agent']}`")
     unknown = items(document, "unknown")
     silent = items(document, "unanswered")
     if silent:

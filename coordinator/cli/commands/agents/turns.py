@@ -27,8 +27,13 @@ _CONSEQUENCES: Final = {
     "even a refusal. An edited step or question may get the recorded result, and an edited wait may end at once. "
     "A step that may repeat a side effect still waits for a decision.",
     "end": "No cleanup runs, and their side effects stay. Their state changes are dropped, and their callers get "
-    "Rejected.",
+    "Rejected. Undo nothing by hand until they have ended.",
 }
+
+_STILL_OPEN: Final = (
+    "an unfinished side effect may have happened, or may still happen: "
+    "see its outcome with `cleancut steps list --agent AGENT` before you undo anything by hand"
+)
 
 _WRITE_OFF: Final = (
     "Their agents continue with a state that lacks these side effects, and so may spend the same money again. "
@@ -220,6 +225,8 @@ def _report(session: Session, action: str, result: dict[str, Any]) -> None:
             say(f"wrote off {plural(undone, 'undone side effect')}")
         if action == "end" and result["turns"]:
             print_pairs([(row["agent"], f"side effects: {_effects(row)}") for row in result["turns"]])
+            if any(not effect["finished"] for row in result["turns"] for effect in row["effects"]):
+                note(_STILL_OPEN)
         for agent, why in result["skipped"].items():
             note(f"skipped {agent}: {why}")
     if not result["durable"]:
@@ -246,7 +253,9 @@ def _print_turns(rows: list[dict[str, Any]]) -> None:
 
 
 def _effects(row: dict[str, Any]) -> str:
-    names = [f"{effect['name']} ({'finished' if effect['finished'] else 'in doubt'})" for effect in row["effects"]]
+    # A turn that only waits needs no decision about its steps, so `steps list --in-doubt` has none of them.
+    unfinished = "unfinished" if row["cause"] == "waiting" else "in doubt"
+    names = [f"{effect['name']} ({'finished' if effect['finished'] else unfinished})" for effect in row["effects"]]
     if more := row["effect_count"] - len(names):
         names.append(f"and {more:,} more")
     return ", ".join(names) or "none"

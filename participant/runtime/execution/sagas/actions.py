@@ -276,16 +276,22 @@ class StepAction(LiveAction):
         context = self._context
         token = self._token(call)
         self._sagas.variables.check(self._compensation.function)
+        arguments = self._saved.restore(stored)
         pending = self._compensation.start(
             context,
-            self._saved.restore(stored),
+            arguments,
             token=token,
             result=partial(self._result, call),
             # Release 0.8.0 has required every compensation to be idempotent.
             is_idempotent=call.idempotent or began_before_upgrade(context),
         )
+
+        def starts(operation: Operation) -> None:
+            self._compensations.append(operation)
+            self._compensation.show_arguments(cast("StepCall", operation.call), arguments)
+
         try:
-            await self._watched(pending, self._compensations.append)
+            await self._watched(pending, starts)
         except StepFailed:
             outcome = self._entry(self._compensations[-1])
             if outcome is None or not took_effect(outcome):  # otherwise only its result is lost

@@ -337,7 +337,7 @@ class Block(Saga):
             self._run.failures.record_saga(self._lane, standing, "failed", why)
             raise rules.CompensationFailed(
                 f"a saga has not compensated {standing}. Fix the cause, and retry the message. {problem}. "
-                f"The saga had ended after: {why}"
+                f"The block had been left by ({why}), and these actions still stand"
             ) from error
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from participant.agents.failures.side_effects import advise_giving_up
 from participant.agents.sagas.stored import decode_action, listed
 from participant.agents.steps.rules import IN_ACTION
 from protocol.headers import SAGA_CALL
@@ -69,5 +70,5 @@ def stop_without_reply(run: HandlerRun, target: str) -> Exception:
     agent = run.context.self_id
     return run.context.fail_turn(
         f"agent {agent}: after a rollback, its call of {target} was cancelled, so it cannot reach the actions of its "
-        f"saga. These may stand: {standing}. Check each, undo it by hand, and end the turn or drop its dead letter"
+        f"saga. These may stand: {standing}. {advise_giving_up(agent)}. Then check each, and undo it by hand"
     )

@@ -13,12 +13,20 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from participant.agents.calls.answers import rejection_in
 from participant.agents.failures.failed_steps import round_of
 from participant.agents.failures.policies import Unhandled
-from participant.agents.failures.side_effects import describe_effects
+from participant.agents.failures.side_effects import advise_giving_up, describe_effects
 from participant.agents.failures.write_offs import standing_effects
 from participant.agents.sagas.compensation import SharedVariables
 from participant.agents.sagas.machine import Ended, Loaded, SagaMachine, Started, Store
 from participant.agents.sagas.rules import CompensationFailed, describe_cause, is_refusal, unreached_effects
-from participant.agents.sagas.stored import compensated_positions, decode_action, encode_action, nested_in, parents_of
+from participant.agents.sagas.stored import (
+    compensated_positions,
+    decode_action,
+    encode_action,
+    nested_in,
+    parents_of,
+    stored_actions,
+    told_apart,
+)
 from participant.state.strict import StrictError
 from protocol.calls import CALL
 from protocol.errors import is_misuse
@@ -26,6 +34,7 @@ from protocol.errors import is_misuse
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from participant.agents.failures.side_effects import Effects
     from participant.agents.sagas.machine import Event, Order
     from participant.agents.steps.rules import StepCall
     from participant.runtime.execution.replay.operation import Operation
@@ -244,9 +253,21 @@ class TurnSagas:
     def _refuse_unreached_effects(self) -> None:
         """Fail the turn if an earlier attempt has taken another branch. Its actions are on no list of this run."""
         if effects := unreached_effects(self._context, self._run.records.waits_reached):
+            effects = self._told_apart(effects)
             problem = f"an earlier attempt has {describe_effects(effects)}, which this attempt has not reached"
-            remedy = "Undo it by hand, and drop this message"
+            remedy = f"{advise_giving_up(self._context.self_id)}. Then undo it by hand"
             self.end_attempt(CompensationFailed(f"{problem}, so its saga cannot compensate that. {remedy}"))
+
+    def _told_apart(self, effects: Effects) -> Effects:
+        host, turn_id = self._context.host, self._context.turn_id
+        entries = None if host.steps is None else host.steps.histories.earlier(host, turn_id)
+        journal = host.journals.get(turn_id, {}).values()
+        history = self._run.sequencer.history  # a run without calls has not loaded it
+        actions = stored_actions(journal) if history is None else [*map(decode_action, history.actions.values())]
+        calls = told_apart(actions, journal, entries or ())
+        return {
+            position: effect._replace(name=calls.get(position, effect.name)) for position, effect in effects.items()
+        }
 
     def _ends_message(self, error: BaseException | None) -> bool:
         if isinstance(error, asyncio.CancelledError):

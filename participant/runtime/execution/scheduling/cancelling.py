@@ -19,6 +19,7 @@ from participant.agents.calls.changes import has_committed_changes, has_written_
 from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, is_repairable
 from participant.agents.failures import dropped_turns, half_done
 from participant.agents.failures.policies import with_note
+from participant.agents.failures.side_effects import advise_giving_up
 from participant.agents.hosting.cancelling import (
     CANCELLATION,
     ended_by,
@@ -245,7 +246,8 @@ class Canceller:
         final = context.fail_turn(
             checks.INCOMPLETE_CLEANUP.describe(
                 f"agent {context.self_id}: its cleanup raised {describe(error)} after ctx.commit(), which marks the "
-                "turn as cleaned up. Do the rest by hand, and drop this message. In the code, commit last"
+                f"turn as cleaned up. {advise_giving_up(context.self_id)}. Then do the rest by hand. "
+                "In the code, commit last"
             )
         )
         final.__cause__ = error

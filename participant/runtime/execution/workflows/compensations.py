@@ -107,7 +107,7 @@ class Compensations:
         if can_finish:
             remedy = f"To finish that, run `cleancut dead-letters retry --agent {context.self_id}`"
         else:
-            remedy = "Do that by hand, and drop this dead letter"
+            remedy = "Drop this dead letter, and then do that by hand"
         mistake = (
             f"workflow {context.self_id} has {describe_effects(effects) if effects else 'sent a message'}, and its "
             f"{'cancellation' if run.cancelled else 'rejection'} has given up {', '.join(lost.values())}, which began "

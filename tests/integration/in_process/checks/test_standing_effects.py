@@ -898,7 +898,7 @@ async def test_a_retry_finishes_the_compensation_that_a_cancellation_has_given_u
     (letter,) = await until(lambda: site.participant.dead_letters)
     assert "[check: abandoned-compensation]" in letter.reason
     if by_call:
-        assert "Do that by hand" in letter.reason  # its callee has answered the cancellation for good
+        assert "do that by hand" in letter.reason  # its callee has answered the cancellation for good
         return
     is_down = False
     await site.participant.retry_dead_letters()

@@ -1,5 +1,7 @@
 """Accepted code no longer reaches a saga's action. No decision lets a compensation count as done without running."""
 
+from contextlib import suppress
+
 import pytest
 
 from cleancut import DidNotHappen, Refused, Rejected, TakeRecorded
@@ -31,11 +33,11 @@ async def charge(cents):
     CARD.append(cents)
 
 
-async def refund(cents):
+async def refund(cents, action_token=""):
     CARD.append(-cents)
 
 
-async def pay_back(cents):
+async def pay_back(cents, action_token=""):
     CARD.append(-cents)
 
 
@@ -80,9 +82,27 @@ async def test_a_refund_cannot_take_the_result_of_a_booking(tmp_path, agent):
         await shop.cluster.settle(turn.token, DidNotHappen())
         await shop.cluster.advance(5)
         (failure,) = (await shop.cluster.task(agent).status()).failures
-        assert "book_night" in failure.reason
+        assert "book_night(2)" in failure.reason
+        if agent in shop.cluster.stopped:
+            assert f"`cleancut turns end {agent}`" in failure.reason
+            ((effect,),) = (turn.effects for turn in await shop.blocked())
+            assert effect.name == "book_night(2)"
+        else:
+            assert [letter.standing for letter in shop.cluster.dead_letters] == [("book_night",)]
     assert CARD == [PRICE, -PRICE]
-    assert NIGHTS == {2}
+    assert {2} == NIGHTS
+
+
+async def test_the_earlier_code_compensates_everything_and_the_task_lists_nothing(tmp_path, agent):
+    original = trip(nights=3)
+    async with edited_shop(tmp_path, original) as shop:
+        await cancel_under_accepted_code(shop, agent, trip(nights=2))
+        await shop.deploy(original)
+        await accept(shop)
+        status = await shop.cluster.task(agent).status()
+        assert (status.state, status.failures, status.effects) == ("cancelled", [], [])
+    assert CARD == [PRICE, -PRICE]
+    assert not NIGHTS
 
 
 async def test_a_compensation_is_not_taken_for_an_action_with_the_same_function(tmp_path, agent):
@@ -110,12 +130,11 @@ async def test_a_compensation_is_not_taken_for_an_action_with_the_same_function(
 async def test_a_renamed_compensation_keeps_its_result(tmp_path, agent):
     def declined(compensation):
         async def body(ctx):
-            try:
+            with suppress(Rejected):
                 async with ctx.saga() as saga:
                     await saga.step(charge, PRICE, compensate=compensation)
                     raise Rejected("declined")
-            except Rejected:
-                await ctx.ask("Sorry", answer=bool)
+            await ctx.ask("Sorry", answer=bool)
             return "declined"
 
         return body

@@ -40,6 +40,54 @@ async def test_a_compensation_that_keeps_failing_is_listed_and_can_be_ended(form
     assert agency.held == {"car", "hotel"}
 
 
+@pytest.mark.parametrize("error", [DOWN, NotDone("busy")], ids=repr)
+async def test_an_end_names_the_attempt_that_is_running_and_allows_no_other(form, tmp_path, error):
+    agency.errors["cancel hotel"] = error
+    async with running(rejected_holiday, form, tmp_path) as trip:
+        client = trip.cluster.client
+        await trip.cluster.advance("1m")
+        answers = agency.delay("cancel hotel")
+        attempts = agency.tokens["cancel hotel"]
+        attempts.clear()
+        try:
+            trip.cluster.clock.move_to(trip.cluster.clock.now() + 90 * 10**9)
+            await agency.reached("cancel hotel")
+            (turn,) = (await client.end_turns(await client.blocked_turns())).turns
+        finally:
+            answers.set()
+        assert [effect.name for effect in turn.effects if not effect.finished] == ["cancel"]
+
+        await trip.cluster.advance(1)
+        agency.errors.clear()
+        await trip.cluster.advance("10m")
+        assert len(attempts) == 1
+    assert agency.held == {"car", "hotel"}
+
+
+async def test_a_cancelled_task_lists_only_what_its_saga_has_left(form, tmp_path):
+    async def program(ctx, planner):
+        await ctx.step(book, "visa")
+        async with ctx.saga() as saga:
+            for item in ("car", "hotel", "flight"):
+                await booking(saga, item)
+            await ctx.sleep("1h")
+
+    agency.errors["cancel hotel"] = StepFailed("too late")
+    async with running(program, form, tmp_path) as trip:
+        await trip.cluster.advance(1)
+        await trip.task.cancel()
+        await trip.cluster.advance(5)
+        standing = {effect.arguments for effect in (await trip.task.status()).effects}
+        assert standing == {repr((item,)) for item in agency.held}
+        assert agency.held == {"visa", "car", "hotel"}
+        for letter in trip.cluster.dead_letters:
+            assert letter.standing == ("book('hotel')", "book('car')")
+
+        agency.errors.clear()
+        await trip.retry()
+        assert [effect.arguments for effect in (await trip.task.status()).effects] == ["('visa',)"]
+
+
 @pytest.mark.parametrize("has_begun", [False, True])
 async def test_an_end_outlives_a_restore(form, tmp_path, has_begun):
     agency.errors["cancel hotel"] = DOWN
