@@ -188,9 +188,9 @@ def settle(
     already = " already" if field(document, "duplicate") else ""
     outcome = "its recorded result is taken" if take_recorded else f"{state_of(row)}{already}"
     if take_recorded and field(shown, "call"):
-        outcome += f", and {shown['call']} is skipped"
+        outcome += f", and {field(shown, 'call')} is skipped"
     elif did_not_happen and field(shown, "left_over"):
-        outcome = f"it stays done, and the turn continues with {shown['call']}"
+        outcome = f"it stays done, and the turn continues with {field(shown, 'call')}"
     say(f"{field(row, 'name') or 'question'} of {field(row, 'agent')}: {outcome}")
 
 

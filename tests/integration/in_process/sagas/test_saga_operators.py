@@ -2,7 +2,7 @@
 
 import pytest
 
-from cleancut import DidNotHappen, Happened, NotDone, Refused, Rejected, StepFailed
+from cleancut import DidNotHappen, Happened, NotDone, Refused, Rejected, StepFailed, WorkflowContext, workflow
 from tests.integration.in_process.sagas.agency import Note, agency, book, booking, cancel, running
 
 DOWN = ConnectionError("no such host")
@@ -135,6 +135,28 @@ async def test_a_dead_letter_is_dropped_only_with_the_list_of_what_stands(tmp_pa
             with pytest.raises(Refused, match=f"whose actions stand: {', '.join(standing)}"):
                 await trip.cluster.drop_dead_letters(standing=unconfirmed)
         assert await trip.cluster.drop_dead_letters(standing={letter.id: standing}) == 1
+
+
+async def test_a_parent_is_compensated_after_the_dead_letter_of_its_child_was_dropped(tmp_path):
+    @workflow
+    async def stay(ctx: WorkflowContext) -> None:
+        async with ctx.saga() as saga:
+            await booking(saga, "hotel")
+            raise Rejected("no room")
+
+    async def program(ctx, planner):
+        async with ctx.saga() as saga:
+            await booking(saga, "car")
+            await ctx.call_workflow(stay, "ann")
+
+    agency.errors["cancel hotel"] = StepFailed("too late")
+    async with running(program, "workflow", tmp_path, hosts=[stay]) as trip:
+        await trip.cluster.advance("1h")
+        (child,) = (letter for letter in trip.cluster.dead_letters if letter.agent == "stay/ann")
+        await trip.cluster.drop_dead_letters(agent=child.agent, standing={child.id: child.standing})
+        await trip.task.cancel()
+        await trip.retry()
+    assert agency.held == {"hotel"}
 
 
 async def test_a_dead_letter_whose_saga_has_completed_is_dropped_as_usual(tmp_path):

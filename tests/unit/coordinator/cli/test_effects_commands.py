@@ -177,6 +177,19 @@ def test_settling_reports_the_outcome(ask: Cli, api: FakeApi) -> None:
     assert ended.out == "charge of buyer/a: its recorded result is taken\n"
 
 
+def test_only_a_left_over_step_is_left_standing_and_its_successor_is_named(ask: Cli, api: FakeApi) -> None:
+    api.on("POST", f"/v1/effects/{TOKEN}/settle", {"participant": "p1", "duplicate": False, "effect": DONE})
+    api.on("GET", "/v1/effects", {"effects": [EFFECT]})
+    assert "as a left-over step" in ask("steps", "settle", TOKEN, "--leave-standing").err
+    assert not any(request.body for request in api.asked), "a charge in doubt would be made again"
+
+    api.on("GET", "/v1/effects", {"effects": [{**DONE, "left_over": True, "call": "insure('o1')"}]})
+    ended = ask("steps", "settle", TOKEN, "--leave-standing")
+    assert api.asked[-1].body == {"did_not_happen": True}
+    assert "it stays done, and the turn continues with insure('o1')" in ended.out
+    assert "insure('o1') is skipped" in ask("steps", "settle", TOKEN, "--take-recorded").out
+
+
 def test_a_decision_is_resent_after_a_lost_response(ask: Cli, api: FakeApi, second_api: FakeApi, cli: Cli) -> None:
     path = f"/v1/questions/{TOKEN}/answer"
     api.on("POST", path, Answer(cut=True))
