@@ -27,10 +27,10 @@ def test_a_store_that_is_slow_to_open_is_named_and_still_opens(monkeypatch, capl
     def slow_probe(_store):
         block_until(lambda: "has not answered" in caplog.text)
 
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     storage.open_store(str(tmp_path), "shop")
     assert caplog.text == ""
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads  # one of an earlier test may have ended
     monkeypatch.setattr(timeouts, "SILENCE_SECONDS", 0.01)
     monkeypatch.setattr(storage, "probe", slow_probe)
     assert storage.open_store(str(tmp_path), "shop").put("a", b"1")
