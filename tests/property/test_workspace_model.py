@@ -253,7 +253,6 @@ class EditPlay(GitPlay):
         shell(self.plan_save("search"), twin)
         token = f"m{len(self.moves)}"
         lines = [*self.tools, INSPECTION]
-        # A kill would leave these steps in doubt.
         assert json.loads(self.order("commands", token, lines, kills=0)) == [shell(line, twin) for line in lines]
         assert shell(INSPECTION, self.program.work) == shell(INSPECTION, twin)
         self.inputs = [*self.inputs, (token, {})]

@@ -93,7 +93,7 @@ class Task(msgspec.Struct):
 
 
 class Commands(msgspec.Struct):
-    """A read-only tool, and then these commands as steps that are not repeatable."""
+    """A read-only tool, and then these commands as steps, which run again after an undo if their files differ."""
 
     lines: list[str]
 
@@ -129,7 +129,7 @@ class Coder(Agent, kind="coder", undo=50):
         await tool_step(
             "search", "id", {}, search, cut_off=rules.of("search", hints={"readOnlyHint": True}), rules=rules
         )
-        return [await ctx.step(run_command, line, self.files.path) for line in commands.lines]
+        return [await ctx.step(run_command, line, self.files.path, repeatable=True) for line in commands.lines]
 
 
 async def serve(durability):
