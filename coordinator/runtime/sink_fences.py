@@ -92,7 +92,9 @@ class HttpFence:
             )
             with opener.open(request, timeout=SECONDS) as answer:
                 answer.read(64)
-        except (OSError, urllib.error.URLError, ValueError) as error:
+        except (OSError, ValueError) as error:
+            if isinstance(error, urllib.error.HTTPError):
+                error.close()  # it is also the open response
             raise Unreachable(f"fence {self._name}: {error}") from error
 
 
