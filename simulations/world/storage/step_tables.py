@@ -63,7 +63,7 @@ class Step(NamedTuple):
     @property
     def rank(self) -> tuple[int, int]:
         """Precedence when an imported row has the same step id as an existing one: the higher rank wins."""
-        return {"released": 0, "done": 2, "failed": 2}.get(self.state, 1), self.claimed_at
+        return {"released": 0, "done": 2, "failed": 2, "result-lost": 2}.get(self.state, 1), self.claimed_at
 
 
 @dataclass
