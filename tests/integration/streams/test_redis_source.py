@@ -48,6 +48,8 @@ async def test_restore_after_xdel_and_trimming_repeats_no_batch(redis_server, re
         await cleancut("epoch", "restore", "before", "--yes", "--dir", tmp_path / "shop")
         await skip_deleted(shop)
         add(redis, 12)
+        # The payments of the deleted records never return.
+        await shop.client.accept_code(await until(lambda: shop.client.blocked_turns(cause="undone")))
         await until_booked(shop, [3, 4, 5, 9, 10, 11, 12])
         await until(lambda: shop.dead_letters)
         await shop.retry_dead_letters()

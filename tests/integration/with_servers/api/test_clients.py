@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+from annotationlib import Format
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
@@ -292,10 +293,8 @@ def test_participants_and_clients_take_the_same_arguments():
     for method in methods:
         if method not in client_only:
             assert arguments(Participant, method) == arguments(Client, method), method
-        assert (
-            inspect.signature(getattr(Client, method)).parameters
-            == inspect.signature(getattr(BlockingClient, method)).parameters
-        )
+        blocking = inspect.signature(getattr(BlockingClient, method), annotation_format=Format.STRING)
+        assert inspect.signature(getattr(Client, method)).parameters == blocking.parameters, method
 
 
 async def test_the_arguments_of_a_client_work_at_a_participant(tmp_path):

@@ -160,7 +160,7 @@ async def test_a_client_that_does_not_read_holds_one_answer_and_an_idle_one_is_c
         assert b"200 OK" in await reader.read()
 
 
-@pytest.mark.parametrize(("before", "after"), [(700, 10_000), (900, 900)])
+@pytest.mark.parametrize(("before", "after"), [(2_000, 10_000), (900, 900)])
 async def test_many_clients_raise_the_gc_threshold_unless_the_program_set_it(host, before, after):
     async with AsyncExitStack() as stack:
         stack.callback(gc.set_threshold, *gc.get_threshold())

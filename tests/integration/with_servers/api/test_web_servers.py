@@ -113,6 +113,7 @@ def test_a_program_may_use_its_participant_while_the_loop_stands_still(tmp_path)
     asyncio.run(host.wait_member())
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 async def test_participant_calls_from_another_loop_work_or_suggest_the_client(tmp_path):
     def in_a_thread():
         assert asyncio.run(host.call("talker/a", Say("hi"))) == Utterance(1, "hi")

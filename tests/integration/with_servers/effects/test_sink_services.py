@@ -185,7 +185,9 @@ def test_a_read_only_user_can_read_the_committed_length():
         for child_path in (*path.parent.iterdir(), path.parent):
             child_path.chmod(0o555)
         drop = "os.setuid(65534);" if os.getuid() == 0 else ""
-        code = f"import os; from participant.sinks.file import end_of; {drop} print(end_of({str(path)!r}, 'out'))"
+        read = f"end_of({str(path)!r}, 'out')"
+        # The first call imports what it needs, since the other user may not be able to read Python's folder.
+        code = f"import os; from participant.sinks.file import end_of; {read}; {drop} print({read})"
         assert subprocess.check_output([sys.executable, "-c", code]) == b"4\n"
 
 

@@ -354,7 +354,11 @@ async def test_a_restore_repeats_no_erased_step_and_replays_only_the_input_of_ot
 
     await site.command(f"epoch restore {epoch} --yes")
     assert await team.call(BOB, Say("")) == ["charged"]
-    (outcome,) = await team.call(ANN, Say(""))
+    # Ann's later input is erased, so no turn reaches its charge again.
+    asking = asyncio.ensure_future(team.call(ANN, Say("")))
+    (blocked,) = await until(lambda: team.client.blocked_turns(cause="undone"))
+    await team.client.accept_code(blocked)
+    (outcome,) = await asking
     assert "its result was erased" in outcome
     assert charges == {PRIVATE: 1, PUBLIC: 1, "later": 1}
 
