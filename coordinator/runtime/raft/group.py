@@ -30,6 +30,7 @@ Failure:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import fcntl
 import itertools
 import logging
@@ -160,7 +161,8 @@ class RaftGroup:
         core = self._core
         thread = self._thread
         if core is not None and thread is not None and thread.is_alive():
-            core.call(core.stop)
+            with contextlib.suppress(Refused):  # after a fatal error, the thread may just be ending by itself
+                core.call(core.stop)
             core.space.may_wait = False
             await asyncio.to_thread(thread.join, STOP_SECONDS)
             if thread.is_alive():
