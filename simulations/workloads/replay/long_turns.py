@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 
-from participant import Agent, Backoff, Context, Retry, current, handler, keyed, value
+from participant import Agent, Backoff, Context, Retry, StepFailed, current, handler, keyed, value
 from simulations.oracles.delivery.commits import CommitOracle
 from simulations.workloads.replay.tools import CALLER
 from simulations.workloads.replay.trees import Node, generate_tree
@@ -58,7 +58,11 @@ class InnerWalk(Walk):
             oracle.reached_outside(CALLER.get())
             run = oracle.begins(self._process, current(), name, str(child))
             with run:
-                return await InnerWalk(self._workload, self._process, current(), run).node(child, given)
+                try:
+                    return await InnerWalk(self._workload, self._process, current(), run).node(child, given)
+                except StepFailed:
+                    current().write_off()  # the tree's fallback does not rely on nothing having happened
+                    raise
 
         options = self._catchable()
         return await self.end(node.path, "", lambda: self._ctx.step(sub_agent, name, given, idempotent=True, **options))
