@@ -313,10 +313,11 @@ async def test_a_schedule_that_pays_continues_after_a_rollback(cluster_of, elaps
 
 async def test_a_payment_that_the_replay_gives_up_sooner_blocks_nothing_and_serves_no_other_turn(cluster_of):
     has_begun = asyncio.Event()
+    is_given_up = asyncio.Event()
 
     async def pay_slowly(cents: int, *, token: str) -> None:
         has_begun.set()
-        await asyncio.sleep(0.01)
+        await is_given_up.wait()
         WORLD.payments[token] = cents
 
     class Impatient(Agent, kind="account"):
@@ -329,6 +330,7 @@ async def test_a_payment_that_the_replay_gives_up_sooner_blocks_nothing_and_serv
             if order.payee == "first":
                 await has_begun.wait()  # a replay does not wait here, so it never starts the step
                 payment.cancel()
+                is_given_up.set()
                 await ctx.step(mail, "given up", idempotent=True)
             else:
                 await payment
