@@ -4,6 +4,7 @@ import re
 import shlex
 import subprocess
 import sys
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +12,17 @@ import click
 import pytest
 
 from coordinator.cli.root import root
-from tests.support.manual.doc_pages import ROOT, Block, blocks, commands, pages, program, same_shape
+from tests.support.manual.doc_pages import (
+    ROOT,
+    Block,
+    apply_diff,
+    blocks,
+    commands,
+    pages,
+    program,
+    same_shape,
+    service_guides,
+)
 from tests.support.manual.doc_shell import DATABASE, SHOP, Shell
 from tests.support.prerequisites import program as installed
 
@@ -36,7 +47,7 @@ def named(page: Path) -> str:
 
 
 def with_blocks(language: str) -> list[Path]:
-    return [page for page in pages() if blocks(page, language)]
+    return [page for page in pages() if blocks(page, language) and page not in service_guides()]
 
 
 @pytest.mark.thorough(but=["README.md"])
@@ -75,6 +86,23 @@ def test_the_commands_of_a_page_do_what_it_shows(page, tmp_path, monkeypatch, re
                     shell.carry_out(command)
     finally:
         shell.close()
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+def test_the_first_guides_build_one_service(tmp_path):
+    """A reader saves, edits and runs each block as it comes, in one folder and one terminal."""
+    installed("curl")
+    with closing(Shell(tmp_path)) as shell:
+        for page in service_guides():
+            for block in blocks(page, "python", "diff", "console"):
+                if block.language == "python":
+                    (tmp_path / block.file).write_text(block.text)
+                elif block.language == "diff":
+                    apply_diff(block, tmp_path)
+                else:
+                    for command in commands(block):
+                        shell.carry_out(command)
 
 
 @pytest.mark.parametrize("page", pages(), ids=named)

@@ -12,6 +12,8 @@ FOLDERS = ("docs", "coordinator", "examples", "participant", "protocol", "simula
 BLOCK = re.compile(
     r"^(?:<!-- test: (?P<marker>\w+) -->\n+)?```(?P<language>\w+)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
 )
+GUIDE = re.compile(r"^\d+\. \[.+?\]\((.+?)\)", re.MULTILINE)
+"""A guide's line in the contents."""
 SHAPES = {
     "time": r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:\.\d+)?Z?",
     "hex": r"\b[0-9a-f]{8,64}\b",
@@ -64,6 +66,13 @@ def pages() -> list[Path]:
     return sorted(found)
 
 
+def service_guides() -> list[Path]:
+    """The guides that build one service, in the order of the contents. Each continues in the folder of the last."""
+    contents = (ROOT / "docs/README.md").read_text(encoding="utf-8")
+    section = contents.partition("### A whole service")[2].partition("\n#")[0]
+    return [ROOT / "docs" / name for name in GUIDE.findall(section)]
+
+
 def blocks(page: Path, *languages: str) -> list[Block]:
     """Return the page's blocks in these languages, or all blocks if no language is given."""
     text = page.read_text(encoding="utf-8")
@@ -86,6 +95,17 @@ def program(page: Path) -> str:
         lines += [""] * (block.line - 1 - len(lines))
         lines += block.text.splitlines()
     return "\n".join(lines) + "\n" if lines else ""
+
+
+def apply_diff(block: Block, folder: Path) -> None:
+    """Make the edit of a ``diff`` block, whose first line names the file: ``--- rentals.py``."""
+    header, *lines = block.text.splitlines(keepends=True)
+    file = folder / header.removeprefix("--- ").strip()
+    before = "".join(line[1:] for line in lines if not line.startswith("+"))
+    after = "".join(line[1:] for line in lines if not line.startswith("-"))
+    text = file.read_text(encoding="utf-8")
+    assert text.count(before) == 1, f"line {block.line}: the old lines must occur once in {file.name}"
+    file.write_text(text.replace(before, after), encoding="utf-8")
 
 
 def commands(block: Block) -> list[Command]:

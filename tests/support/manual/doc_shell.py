@@ -86,6 +86,11 @@ class Shell:
         if text == "wait $!":  # each command has its own bash, which knows nothing of the background
             self._background[-1].wait(START_PATIENCE)
             return
+        if text.startswith("wait %?"):  # the job whose command contains that text
+            job = text.removeprefix("wait %?")
+            (process,) = (started for started in self._background if job in str(started.args))
+            process.wait(START_PATIENCE)
+            return
         if BACKGROUND_COMMAND.match(text):
             self._start_in_background(text.removesuffix(" &"), command)
             return
