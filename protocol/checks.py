@@ -312,8 +312,7 @@ ABANDONED_COMPENSATION: Final = Check(
     Action.FAILS_TURN,
     finds="A workflow's cancellation or rejection [gives up](workflows.md#steps-that-are-given-up) a step or call "
     "that began while an error was being handled.",
-    remedy="Retry the dead letter to finish it, or drop that. [`ctx.saga()`](../long-workflows.md#sagas) needs no "
-    "operator.",
+    remedy="Retry the dead letter to finish it, or drop that. [`ctx.saga()`](../sagas.md) needs no operator.",
 )
 UNHANDLED_TIMER: Final = Check(
     "unhandled-timer",

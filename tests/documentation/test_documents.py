@@ -120,7 +120,7 @@ PAST = re.compile(
 """Names of releases, and the ways of saying "it was different once"."""
 
 
-def test_only_the_changelog_and_the_upgrade_pages_name_earlier_versions() -> None:
+def test_only_the_changelog_and_the_upgrade_page_name_earlier_versions() -> None:
     """Pages say what holds now. What somebody who upgrades must know is in one place."""
     pages = [name for name in (*DOCUMENTS, "llms.txt") if not name.startswith(("CHANGELOG", "docs/upgrading"))]
     assert [f"{name}: {match}" for name in pages for match in PAST.findall((ROOT / name).read_text("utf-8"))] == []
