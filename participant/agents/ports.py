@@ -130,6 +130,10 @@ class Caller(Protocol):
         """Sends and receives messages during a workflow's turn."""
         ...
 
+    def later(self, delay_ns: int, callback: Callable[[], None]) -> object:
+        """Set a timer that is no part of any turn's history."""
+        ...
+
     def key_lifetime(self) -> float:
         """How many seconds an idempotency key is kept."""
         ...

@@ -159,6 +159,8 @@ class CallRequests:
         if note.sentence and is_withdrawn(note):
             _end_attempt(caller, request)
             raise asyncio.CancelledError
+        if run.cancelling.must_book and note.answer is not None and note.answer.has_changed:
+            run.cancelling.must_book = False
 
         # Phase 4: the outcome. An error precedes an answer that came late, because the handler may have acted on it.
         if note.error:
@@ -179,6 +181,8 @@ class CallRequests:
             if is_repeated(run, operation):
                 request = operation.request = as_repeated(request)
                 operation.is_repeated = call.is_repeated = True
+        if run.cancelling.must_book:
+            request = operation.request = as_repeated(request)
         is_new = _has_never_left(run, request)
         if is_new and run.cancelling.is_deferred and run.cancelling.holds(operation):
             await run.cancelling.hold(operation)

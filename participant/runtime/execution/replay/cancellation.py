@@ -8,7 +8,11 @@ blocked (`participant.runtime.execution.replay.children`).
 A cancellation does not interrupt a running side effect, or the turn would be dropped with it standing
 (`participant.agents.endings.dropped_turns`). A step's attempt ends, and a callee is cancelled and answers. The handler
 gets the result, and is cancelled at its next wait. If it returns or commits first, that turn stands. An attempt that
-fails is not repeated. Nothing waits inside a saga, which compensates, or in a chat, which commits.
+fails is not repeated. Nothing waits inside a saga, which compensates.
+
+A chat commits when it is cancelled, so it waits only for a tool that has had a side effect in a step of its own. A tool
+has no state, and books that effect by calling an agent. So it may make calls until one has changed something. It starts
+nothing else, or a cancelled batch would pay all its invoices.
 
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
 So a step with `StepSpec.catches_up` is replayed too, if it is safe to call again.
@@ -28,7 +32,7 @@ cancelled (`participant.runtime.execution.sagas.repeated_calls`).
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypeGuard, cast
+from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 from participant.agents.endings.dropped_turns import is_cancelled_by_undo
 from participant.agents.mailbox.cancelling import CANCELLATION, later_turns
@@ -54,6 +58,9 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.records import RunRecords
     from participant.runtime.execution.replay.renames import Renames
     from participant.runtime.execution.replay.state import RunState
+
+_TOOL_WAIT_NS: Final = 300_000_000_000
+"""A tool that hangs must not block its conversation for ever."""
 
 
 class Cancellation(Waiter):
@@ -132,6 +139,10 @@ class RunCancelling:
         self._has_later_turns: bool | None = None
         self._on_request: list[Callable[[], None]] = []
         self._cancelled_requests: set[bytes] = set()
+        self._has_deadline = False
+        self._is_overdue = False
+        self.must_book = False
+        """In the run of a chat's tool: it has had a side effect, and none of its calls has changed anything since."""
 
     @property
     def is_requested(self) -> bool:
@@ -210,11 +221,37 @@ class RunCancelling:
             return True
         sagas = self._state.sagas
         is_in_saga = sagas is not None and sagas.open
-        if self._context.is_conversation or is_in_saga or self._state.may_overtake:
+        if is_in_saga or self._state.may_overtake:
+            return False
+        if self._context.is_conversation and (self._is_overdue or not self._has_acting_tool()):
             return False
         # An undo would revert whatever the handler books, and remembers the step itself.
         turn = self._context.host.turn
         return turn is None or not is_cancelled_by_undo(turn)
+
+    def _has_acting_tool(self) -> bool:
+        """Whether an open step has had a side effect of its own, or has one under way."""
+        calls = self._own_calls()
+        if any(operation.has_own_effect for operation in calls):
+            return True
+        if self._outer is not None and any(_is_own_effect(call) and self._acts(call) for call in calls):
+            return True
+        return any(inner._has_acting_tool() for inner in self._inner())
+
+    def nested_call_ended(self, operation: Operation, error: Exception | None) -> None:
+        """In a step's run, note that a call has its outcome."""
+        step = self._state.step
+        if step is not None and error is None and _is_own_effect(operation) and self._top._context.is_conversation:
+            step.has_own_effect = self.must_book = True
+        self.review()
+
+    def _may_book(self, operation: Operation) -> bool:
+        """Whether this call may book a tool's side effect, so that a pending cancellation leaves it alone."""
+        return self.must_book and operation.request is not None and not self._context.cancelled
+
+    def _stop_waiting(self) -> None:
+        self._is_overdue = True
+        self.review()
 
     def has_acted(self) -> bool:
         """Whether the turn has side effects that its state must show."""
@@ -250,8 +287,9 @@ class RunCancelling:
             return False
         if operation.is_compensation and self._top._state.finishes_compensations:
             return True
-        step = operation.step
-        return operation.awaits_callee or (step is not None and not step.pausing)
+        if (step := operation.step) is not None:
+            return not step.pausing
+        return operation.awaits_callee or operation.has_own_effect or self._may_book(operation)
 
     @contextmanager
     def preparing_commit(self) -> Iterator[None]:
@@ -284,11 +322,14 @@ class RunCancelling:
         """Pass the cancellation on to each agent that the turn awaits, once."""
         assert self._host.caller is not None, "turns have a scheduler"
         finishing = self._state.finishes_compensations
-        awaited = (call for _, call in self._open_calls() if not (finishing and call.is_compensation))
-        requests = (operation.request for operation in awaited if operation.awaits_callee)
+        awaited = (call for owner, call in self._open_calls() if call.awaits_callee and not owner._may_book(call))
+        requests = (call.request for call in awaited if not (finishing and call.is_compensation))
         new = [request for request in requests if request is not None and request.id not in self._cancelled_requests]
         self._cancelled_requests.update(request.id for request in new)
         self._host.caller.cancel_requests(self._context, [(CALL, request.type, 0, request.id) for request in new])
+        if self._context.is_conversation and not self._has_deadline:
+            self._has_deadline = True
+            self._host.caller.later(_TOOL_WAIT_NS, self._stop_waiting)
 
     # --- calls that are blocked ---------------------------------------------------------------------------------------
 
@@ -312,7 +353,7 @@ class RunCancelling:
         """Whether the turn is cancelled, and the code that makes this call does not know that."""
         if self.event is None and not self._context.within:
             return False
-        if self.catches_up(operation.call):
+        if self.catches_up(operation.call) or self._may_book(operation):
             return False
         if self.awaits_script and operation.call is not None and operation.call.repeatable:
             return False
@@ -489,3 +530,9 @@ class RunCancelling:
             return False
         history.replace_last(CANCELLATION)
         return True
+
+
+def _is_own_effect(operation: Operation) -> bool:
+    """Whether a call is a side effect of the program's own. The tool calls of a nested run are not."""
+    call = operation.call
+    return isinstance(call, StepCall) and not call.repeatable and spec_of(call.function).is_programs_own

@@ -53,3 +53,8 @@ class Operation(Waiter):
     def is_simple_step(self) -> bool:
         """Whether it is a step that has made no calls of its own."""
         return isinstance(self.call, StepCall) and not self.call.has_steps
+
+    @property
+    def has_own_effect(self) -> bool:
+        """See `StepCall.has_own_effect`."""
+        return isinstance(self.call, StepCall) and self.call.has_own_effect

@@ -44,7 +44,7 @@ def with_saga_header(run: HandlerRun, headers: Headers) -> Headers:
 
 
 def as_repeated(request: Envelope) -> Envelope:
-    """Exempt a request that is sent again from the cancellation of its task."""
+    """Exempt a request from the cancellation of its task. Only its caller can cancel it."""
     return msgspec.structs.replace(request, headers=tuple((dict(request.headers) | {SAGA_CALL: ""}).items()))
 
 

@@ -13,7 +13,7 @@ from participant.agents.replay.earlier import LAST_CALL, read_earlier
 from participant.agents.replay.ends import parking_of
 from participant.agents.steps.interrupted import claim_permits_resuming, is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
-from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.agents.steps.spec import spec_of
 from participant.agents.steps.table import COPYING
 from participant.agents.steps.usage import notes_with_usage
 from participant.effects.entries import Kind, State, step_around
@@ -52,8 +52,7 @@ class InnerSteps:
     ) -> None:
         self.context = InnerContext(outer, call.name, call.nesting_id, self._begin)
         self.context.repeats = call.idempotent
-        spec = spec_of(call.function)
-        self.context.is_programs_own = spec is NO_SPEC or spec.wrapped_call is not None
+        self.context.is_programs_own = spec_of(call.function).is_programs_own
         nested = run_of(self.context.top).nested
         if call.nesting_id in nested.parent_ids:
             self.context.before = nested.summary_for(call.nesting_id)

@@ -1,0 +1,223 @@
+"""Stopping a chat does not leave a tool between its payment and the booking of that payment."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+
+from cleancut import Agent, CallCancelled, Context, Participant, current, handler, once, value
+from cleancut.adapters import History
+from participant.runtime.execution.replay import cancellation
+from tests.frameworks.operator_views import command
+from tests.frameworks.programs.supervisor_programs import ANN, agent_of, kind_of
+from tests.frameworks.supervising import each_framework
+from tests.support.waiting import until
+
+
+@dataclass
+class Add:
+    cents: int
+
+
+@dataclass
+class Balance:
+    pass
+
+
+class World:
+    """The bank, and named places at which a test stops the program."""
+
+    def __init__(self):
+        self.paid = []
+        self.reached = set()
+        self.stops_at = ""
+        self.go = asyncio.Event()
+
+    async def passes(self, place):
+        self.reached.add(place)
+        if place == self.stops_at:
+            await self.go.wait()
+
+
+WORLD = World()
+
+
+@pytest.fixture
+def world():
+    WORLD.__init__()
+    return WORLD
+
+
+class Account(Agent, kind="account"):
+    cents = value(int, default=0)
+
+    @handler
+    async def on_add(self, ctx: Context, add: Add) -> int:
+        await WORLD.passes(ctx.self_id)
+        self.cents += add.cents
+        return self.cents
+
+    @handler
+    async def on_balance(self, ctx: Context, balance: Balance) -> int:
+        return self.cents
+
+
+async def send_money(cents: int) -> None:
+    await WORLD.passes("bank")
+    WORLD.paid.append(cents)
+
+
+pay = once(send_money)
+
+
+async def passes(place: str) -> None:
+    await WORLD.passes(place)
+
+
+async def refund(cents: int) -> str:
+    """Pay, and book that."""
+    await current().call("account/books", Balance())
+    await current().step(passes, "price", repeatable=True)
+    await pay(cents)
+    await passes("between")
+    await current().call("account/books", Balance())
+    await current().call("account/books", Add(cents))
+    return "refunded"
+
+
+def refund_in_thread(cents: int) -> str:
+    """Pay, and book that."""
+    current().blocking.step(send_money, cents)
+    current().blocking.call("account/books", Add(cents))
+    return "refunded"
+
+
+async def refund_thrice(cents: int) -> str:
+    """Pay three invoices, and book each."""
+    for invoice in range(3):
+        await pay(cents + invoice)
+        await current().call("account/books", Add(cents + invoice))
+    return "refunded"
+
+
+async def book_thrice(cents: int) -> str:
+    """Pay once, and then move money three times."""
+    await pay(cents)
+    for _ in range(3):
+        await current().call("account/books", Add(cents))
+    return "booked"
+
+
+async def refund_and_ask(cents: int) -> str:
+    """Pay, and ask before booking that."""
+    await pay(cents)
+    if await current().ask("Book it?", answer=bool):
+        await current().call("account/books", Add(cents))
+    return "refunded"
+
+
+def script(call):
+    tool, _, cents = call.said.partition(" ")
+    return [(tool, {"cents": int(cents)})] if cents and not call.results else "done"
+
+
+def host_of(rig, framework, **options):
+    rig.model.script = script
+    desk = kind_of(
+        framework,
+        agent_of(framework, [refund, refund_in_thread, refund_thrice, book_thrice, refund_and_ask]),
+        **options,
+    )
+    return Participant(hosts=[desk, Account], folder=rig.folder / "data")
+
+
+async def stop_at(host, world, place, said, how="message"):
+    """Return the call once its cancellation has reached the chat."""
+    world.stops_at = place
+    call = asyncio.create_task(host.call(ANN, said, token="t"))
+    await until(lambda: place in world.reached)
+    if how == "task":
+        await host.client.task("t").cancel()
+    else:
+        await host.client.cancel(ANN)
+    return call
+
+
+async def ends_cancelled(call):
+    with pytest.raises(CallCancelled):
+        await call
+
+
+async def in_doubt(rig):
+    return str(await command(rig, "steps list --in-doubt"))
+
+
+@pytest.mark.thorough(
+    but=[
+        "None-bank-message-langgraph",
+        "None-account/books-task-pydantic_ai",
+        "repeat-between-task-openai_agents",
+        "repeat-bank-message-pydantic_ai",
+    ]
+)
+@each_framework
+@pytest.mark.parametrize("how", ["message", "task"])
+@pytest.mark.parametrize("place", ["bank", "between", "account/books"])
+@pytest.mark.parametrize("cut_off", [None, "repeat"])
+async def test_a_tool_that_has_paid_books_it(rig, world, framework, place, how, cut_off):
+    async with host_of(rig, framework, cut_off=cut_off) as host:
+        call = await stop_at(host, world, place, "refund 30", how)
+        world.go.set()
+        await ends_cancelled(call)
+        assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)
+        assert "refund" not in await in_doubt(rig)
+        assert "refunded" in str(await host.call(ANN, History()))
+        assert len(rig.model.calls) == 1
+
+
+@each_framework
+@pytest.mark.parametrize("tool", ["refund_in_thread", "refund_thrice", "book_thrice"])
+async def test_a_stopped_tool_books_its_payment_and_does_no_more(rig, world, framework, tool):
+    async with host_of(rig, framework) as host:
+        call = await stop_at(host, world, "bank", f"{tool} 30")
+        world.go.set()
+        await ends_cancelled(call)
+        assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)
+
+
+@pytest.mark.thorough(but=["message-pydantic_ai"])
+@each_framework
+@pytest.mark.parametrize("how", ["message", "task"])
+async def test_a_tool_that_has_paid_books_it_after_a_restart(rig, world, framework, how):
+    async with host_of(rig, framework, cut_off="repeat") as host:
+        call = await stop_at(host, world, "account/books", "refund 30", how)
+        call.cancel()
+    world.go.set()
+    async with host_of(rig, framework, cut_off="repeat") as host:
+        assert await host.call(ANN, "thanks") == "done"
+        assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)
+
+
+@each_framework
+async def test_a_tool_that_has_only_read_stops_at_once_and_pays_nothing(rig, world, framework):
+    async with host_of(rig, framework) as host:
+        await ends_cancelled(await stop_at(host, world, "price", "refund 30"))
+        assert await host.call(ANN, "thanks") == "done"
+        assert world.paid == []
+
+
+async def test_a_tool_that_has_paid_and_waits_for_a_person_is_stopped_and_in_doubt(rig, world):
+    async with host_of(rig, "pydantic_ai") as host:
+        call = await stop_at(host, world, "bank", "refund_and_ask 30")
+        world.go.set()
+        await ends_cancelled(call)
+        assert await host.call(ANN, "thanks") == "done"
+        assert "tool refund_and_ask" in await in_doubt(rig)
+
+
+async def test_a_tool_that_has_paid_and_hangs_is_stopped_in_the_end_and_in_doubt(rig, world, monkeypatch):
+    monkeypatch.setattr(cancellation, "_TOOL_WAIT_NS", 10_000_000)
+    async with host_of(rig, "pydantic_ai") as host:
+        await ends_cancelled(await stop_at(host, world, "account/books", "refund 30"))
+        assert await host.call(ANN, "thanks") == "done"
+        assert "tool refund" in await in_doubt(rig)
