@@ -221,3 +221,31 @@ async def test_a_tool_that_has_paid_and_hangs_is_stopped_in_the_end_and_in_doubt
         await ends_cancelled(await stop_at(host, world, "account/books", "refund 30"))
         assert await host.call(ANN, "thanks") == "done"
         assert "tool refund" in await in_doubt(rig)
+
+
+def graph_that_refunds():
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    async def refund(state):
+        if state["messages"][-1].text == "refund":
+            await pay(30)
+            await current().call("account/books", Add(30))
+        return {"messages": [("assistant", "done")]}
+
+    async def bonus(state):
+        if state["messages"][-2].text == "refund":
+            await pay(5)
+
+    graph = StateGraph(MessagesState).add_sequence([refund, bonus])
+    return graph.add_edge(START, "refund").compile()
+
+
+@pytest.mark.parametrize("how", ["message", "task"])
+@pytest.mark.parametrize("place", ["bank", "account/books"])
+async def test_a_node_that_has_paid_books_it_and_the_next_pays_nothing(rig, world, place, how):
+    async with Participant(hosts=[kind_of("langgraph", graph_that_refunds()), Account], folder=rig.folder) as host:
+        call = await stop_at(host, world, place, "refund", how)
+        world.go.set()
+        await ends_cancelled(call)
+        assert await host.call(ANN, "thanks") == "done"
+        assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)

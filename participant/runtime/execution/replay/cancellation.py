@@ -10,8 +10,8 @@ A cancellation does not interrupt a running side effect, or the turn would be dr
 gets the result, and is cancelled at its next wait. If it returns or commits first, that turn stands. An attempt that
 fails is not repeated. Nothing waits inside a saga, which compensates.
 
-A chat commits when it is cancelled, so it waits only for a tool that has had a side effect in a step of its own. A tool
-has no state, and books that effect by calling an agent. So it may make calls until one has changed something. It starts
+A chat commits when it is cancelled, so it waits only for a tool or a node that has had a side effect in a step of its
+own. That code may book the effect by calling an agent, so it may make calls until one has changed something. It starts
 nothing else, or a cancelled batch would pay all its invoices.
 
 Blocking an unfinished step also hides its nested steps, but an adapter's cleanup must know about a sub-agent's payment.
