@@ -164,14 +164,3 @@ def has_free_name(agent: str) -> bool:
 def is_visible_text(text: str) -> bool:
     """Whether a text has only characters that an agent's name may have, and slashes."""
     return text.isprintable() or re.search(f"(?!/)[{_NOT_IN_NAMES}]", text) is None
-
-
-def channel_id(source: ParticipantId, target: ParticipantId) -> ChannelId:
-    """A checked channel.
-
-    Raises:
-        IllegalName: Source and target are the same participant.
-    """
-    if source == target:
-        raise IllegalName("channel", f"{source}->{target}")
-    return ChannelId(source, target)

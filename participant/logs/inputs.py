@@ -577,11 +577,6 @@ class InputIndex:
         """The newest epoch that was cut; 0: none."""
         return max(self._cuts, default=0)
 
-    @property
-    def newest_mark(self) -> MarkRecord | None:
-        """The mark of the newest committed epoch."""
-        return self._marks[-1] if self._marks else None
-
 
 def numbered(batches: Iterable[Batch], where: str) -> Iterator[tuple[int, LogRecord]]:
     """The records of these batches, with their numbers. Raises as `decode_records`."""

@@ -1025,32 +1025,12 @@ FromCoordinator: TypeAlias = FromLeader | Ingest | Inspect | Consult | Revoked |
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: Callable[[object], msgspec.msgpack.Decoder[Any]] = cache(msgspec.msgpack.Decoder)
-"""Decoders are built lazily: each takes a millisecond, and a process needs only one or two of the four."""
+"""Decoders are built lazily: each takes a millisecond, and a process needs only one of the two."""
 
 
 def encode_control(message: FromParticipant | FromCoordinator) -> bytes:
     """One control message as bytes."""
     return _encoder.encode(message)
-
-
-def decode_to_coordinator(data: bytes) -> ToCoordinator:
-    """What a participant sent to the leader's machine.
-
-    Raises:
-        MalformedFrame: Anything but one of `ToCoordinator` within `CONTROL_BYTES_MAX`.
-    """
-    message: ToCoordinator = _decode(ToCoordinator, data)
-    return message
-
-
-def decode_to_participant(data: bytes) -> ToParticipant:
-    """What a coordinator's machine sent.
-
-    Raises:
-        MalformedFrame: Anything but one of `ToParticipant` within `CONTROL_BYTES_MAX`.
-    """
-    message: ToParticipant = _decode(ToParticipant, data)
-    return message
 
 
 def decode_from_participant(data: bytes) -> FromParticipant:

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from msgspec import UNSET
@@ -38,7 +37,7 @@ from protocol.epochs.manifest import LAYERED
 from protocol.ids import ChannelId, ParticipantId
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
 
     from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
     from protocol.members import Member
@@ -84,60 +83,6 @@ class Violation:
         ]
         counts = f" ({', '.join(facts)})" if facts else ""
         return f"{self.kind} at {place}{counts}: {self.detail}"
-
-
-def check_recorded(
-    numbers: Sequence[int] | None,
-    received: int | None,
-    sent: int | None,
-    *,
-    channel: ChannelId | None = None,
-) -> tuple[Violation, ...]:
-    """Check one channel by its numbers alone.
-
-    Args:
-        numbers: Sequence numbers of the recorded items, as recorded; None: the channel was never closed.
-        received: Items received before the receiver's cut; None: not reported.
-        sent: Items sent before the sender's cut; None: not reported.
-        channel: To be named in the violations.
-
-    Returns:
-        All violations, at most one of each kind; none for a consistent channel.
-    """
-
-    def violation(kind: Kind, number: int | None, detail: str) -> Violation:
-        return Violation(kind=kind, channel=channel, sent=sent, received=received, number=number, detail=detail)
-
-    if sent is None or received is None or numbers is None:
-        if sent is None:
-            missing = "its sender's count"
-        elif received is None:
-            missing = "its receiver's count"
-        else:
-            missing = "its closing"
-        return (violation("incomplete", None, f"{missing} was not reported"),)
-    problems: list[Violation] = []
-    if received > sent:
-        problems.append(violation("orphan", sent + 1, "received before the cut, sent after it"))
-    after = [number for number in numbers if number > sent]
-    if after:
-        problems.append(violation("orphan-in-channel", after[0], "recorded as in flight, sent after the cut"))
-    before = [number for number in numbers if number <= received]
-    if before:
-        problems.append(violation("counted-twice", before[0], "recorded as in flight, though received before the cut"))
-    firsts = list(dict.fromkeys(numbers))
-    if len(firsts) < len(numbers):
-        counts = Counter(numbers)
-        problems.append(violation("duplicate", next(n for n in firsts if counts[n] > 1), "recorded twice"))
-    lost = received + 1
-    for number in sorted(firsts):
-        lost += number == lost
-    if lost <= sent:
-        problems.append(violation("lost", lost, "sent before the cut, neither received nor recorded"))
-    swapped = next((right for left, right in pairwise(firsts) if right < left), None)
-    if swapped is not None:
-        problems.append(violation("order", swapped, "recorded after a later item"))
-    return tuple(problems)
 
 
 def check_channel(channel: ChannelId, outgoing: OutgoingCut | None, incoming: IncomingCut | None) -> Violation | None:

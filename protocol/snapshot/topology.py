@@ -167,21 +167,6 @@ class Topology:
         }
         return tuple(component for index, component in enumerate(components) if index not in entered)
 
-    def unreachable_from(self, starters: Iterable[ParticipantId]) -> tuple[ParticipantId, ...]:
-        """Members that would never take part if only these got the start command, sorted.
-
-        Args:
-            starters: The participants that start the epoch. Non-members are ignored.
-        """
-        reached = {participant for participant in starters if participant in self._by_id}
-        frontier = sorted(reached)
-        while frontier:
-            for _source, target in self.outgoing(frontier.pop()):
-                if target not in reached:
-                    reached.add(target)
-                    frontier.append(target)
-        return tuple(participant for participant in self._by_id if participant not in reached)
-
     def starters(self, mode: Literal["all", "minimal"] = "all") -> tuple[ParticipantId, ...]:
         """Who must get the start command so that every member takes part.
 
@@ -189,7 +174,7 @@ class Topology:
             mode: ``all`` members, or ``minimal``: the first of each source component.
 
         Returns:
-            Sorted. `unreachable_from` of them is empty.
+            Sorted. Every member can be reached from one of them.
         """
         if mode == "all":
             return self.participants()

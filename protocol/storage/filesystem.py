@@ -172,33 +172,8 @@ class FilesystemStore:
         finally:
             self._system.close(root)
 
-    def remove_leftovers(self, *, older_than_ns: int, now_ns: int) -> tuple[str, ...]:
-        """Delete temporary files that crashed writers left behind.
-
-        Args:
-            older_than_ns: Younger ones may belong to a put that is running: choose more than any put takes.
-            now_ns: Wall clock, as the file system's times are.
-
-        Returns:
-            Their paths below the cluster's folder.
-        """
-        old = tuple(path for path, status in self._temporary_files() if status.st_mtime_ns <= now_ns - older_than_ns)
-        for path in old:
-            self.delete_leftover(path)
-        return old
-
     def leftovers(self) -> Iterator[tuple[str, int]]:
         """Path and bytes of each temporary file. Its put has crashed, or still runs."""
-        return ((path, status.st_size) for path, status in self._temporary_files())
-
-    def delete_leftover(self, path: str) -> None:
-        """Delete one of `leftovers`. If its put still runs, that fails and may be tried again."""
-        folder_path, _, name = path.rpartition("/")
-        assert name.startswith(".tmp-"), path
-        with self._errors("delete", path), suppress(FileNotFoundError), self._folder(folder_path) as folder:
-            self._system.unlink(name, folder)
-
-    def _temporary_files(self) -> Iterator[tuple[str, os.stat_result]]:
         with self._errors("list", ""):
             for folder_path in self._folders(""):
                 with self._folder(folder_path) as folder:
@@ -206,7 +181,14 @@ class FilesystemStore:
                         if is_folder or not name.startswith(".tmp-"):
                             continue
                         with suppress(FileNotFoundError), self._closing(self._system.open_file(name, folder)) as file:
-                            yield f"{folder_path}/{name}".lstrip("/"), self._system.status(file)
+                            yield f"{folder_path}/{name}".lstrip("/"), self._system.status(file).st_size
+
+    def delete_leftover(self, path: str) -> None:
+        """Delete one of `leftovers`. If its put still runs, that fails and may be tried again."""
+        folder_path, _, name = path.rpartition("/")
+        assert name.startswith(".tmp-"), path
+        with self._errors("delete", path), suppress(FileNotFoundError), self._folder(folder_path) as folder:
+            self._system.unlink(name, folder)
 
     # --- creating ---------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Reports that an assembler must accept or refuse. The checker gets them as plain facts and as documents.
+"""Reports that an assembler must accept or refuse. The checker gets them as documents.
 
 A case has what each participant reported: its `state`, how many messages it had `sent` and `received` on each channel
 when it recorded, and the messages `recorded` as in flight, each with its number on the channel, a name and an amount.
@@ -15,7 +15,7 @@ from protocol.channels.fifo import ReceivingEnd, SendingEnd
 from protocol.channels.items import encode_message_item
 from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.ids import ParticipantId
-from protocol.snapshot.cut import check_cut, check_recorded
+from protocol.snapshot.cut import check_cut
 from tests.support.fakes.snapshot_world import channel, make_topology
 from tests.support.prerequisites import others_cases
 
@@ -85,25 +85,6 @@ OURS = [
     ours("no-marker-came", "incomplete", spoil=lambda reports: reports["c"]["recorded"].update({"b->c": None})),
 ]
 CASES = [*OURS, *others_cases("vectors/cut-checks/cases.json")]
-
-
-@pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])
-def test_check_recorded_reports_exactly_the_expected_violations(case: dict[str, Any]) -> None:
-    kinds = set()
-    for source, target in case["channels"]:
-        name = f"{source}->{target}"
-        sender = case["reports"].get(source)
-        receiver = case["reports"].get(target)
-        recorded = receiver["recorded"][name] if receiver else None
-        found = check_recorded(
-            None if recorded is None else [number for number, _id, _amount in recorded],
-            receiver["received"][name] if receiver else None,
-            sender["sent"][name] if sender else None,
-            channel=channel(source, target),
-        )
-        kinds |= {violation.kind for violation in found}
-    assert kinds == set(case["reasons"])
-    assert (not kinds) == (case["verdict"] == "consistent")
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case["name"])

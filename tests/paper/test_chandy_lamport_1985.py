@@ -22,7 +22,7 @@ from protocol.snapshot.chandy_lamport import (
     SnapshotMachine,
     TopologySet,
 )
-from tests.support.fakes.snapshot_world import NOW, World, channel
+from tests.support.fakes.snapshot_world import NOW, World, channel, unreachable_from
 
 E1 = Epoch(1)
 M1, M2, M3 = (encode_message_item(text) for text in (b"m1", b"m2", b"m3"))
@@ -204,7 +204,7 @@ def test_algorithm_does_not_terminate_if_a_participant_is_unreachable():
     world.start("p", 1)
     drain(world)
     assert not world.complete(1)
-    assert world.topology.unreachable_from([ParticipantId("p")]) == ("s",)
+    assert unreachable_from(world.topology, [ParticipantId("p")]) == ("s",)
     world.start("s", 1)
     drain(world)
     assert world.complete(1)

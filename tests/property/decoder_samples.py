@@ -56,8 +56,6 @@ DECODERS = {
     "wire.FrameCodec.verify_and_open": CODEC.verify_and_open,
     "items.split_messages": lambda data: split_messages(data, max(1, len(data) // 30)),
     "items.split_items": lambda data: split_items(data, max(1, len(data) // 30)),
-    "messages.decode_to_coordinator": messages.decode_to_coordinator,
-    "messages.decode_to_participant": messages.decode_to_participant,
     "messages.decode_from_coordinator": messages.decode_from_coordinator,
     "messages.decode_from_participant": messages.decode_from_participant,
     "documents.decode_manifest": documents.decode_manifest,

@@ -59,3 +59,9 @@ async def open_question(team, agent):
         while not (questions := await team.questions(agent)):  # noqa: ASYNC110 - it polls as a web page would
             await asyncio.sleep(0.02)
     return questions[0]
+
+
+async def keys_compacted(upkeep) -> None:
+    """Wait until a `KeyUpkeep` has finished its background work."""
+    if upkeep._task is not None:
+        await asyncio.wait({upkeep._task})

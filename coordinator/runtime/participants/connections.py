@@ -315,11 +315,6 @@ class ParticipantHub:
         if connection in self._connections:
             self._connections[connection].put(encode_control(answer))
 
-    def send_to_session(self, session: int, message: FromLeader) -> bool:
-        """Send on the session's present connection. False: it has none."""
-        connection = self._by_session.get(session)
-        return connection is not None and self.send(connection.id, message)
-
     def announce_coordinators(self, urls: tuple[str, ...]) -> None:
         """Let all participants know where the coordinators are, now and when they register."""
         if urls != self._coordinators.urls:

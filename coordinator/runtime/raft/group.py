@@ -134,7 +134,6 @@ class RaftGroup:
         """Whether this coordinator was removed from the group. That is final."""
         self._numbers = itertools.count(1)
         self._submitted: dict[int, asyncio.Future[tuple[str | None, int]]] = {}
-        self._changed = asyncio.Event()
         self.fatal: BaseException | None = None
         """Why the group ended by itself; None while it runs."""
 
@@ -277,22 +276,6 @@ class RaftGroup:
         """Have `callback` called with (leads now, term) at each change. Register before `start`."""
         self._on_leadership.append(callback)
 
-    async def wait_leader(self, timeout: float = 10.0) -> CoordinatorId:
-        """Wait until some leader is known.
-
-        Raises:
-            Unreachable: None within `timeout` seconds.
-        """
-        try:
-            async with asyncio.timeout(timeout):
-                while (leader := self._view.leader) is None:
-                    self._running_core()
-                    self._changed.clear()
-                    await self._changed.wait()
-        except TimeoutError:
-            raise Unreachable(f"no leader within {timeout} s") from None
-        return leader
-
     def status(self) -> dict[str, Any]:
         """Return figures for the status API and metrics. Safe to call at any time."""
         core = self._core
@@ -349,7 +332,6 @@ class RaftGroup:
     def _fail_submitted(self) -> None:
         for number in list(self._submitted):
             self._answered(number, None, FAIL_REASON.UNKNOWN_OUTCOME)
-        self._changed.set()
 
     def _leadership_changed(self, leads: bool, term: int) -> None:  # noqa: FBT001 - the callbacks' own signature
         for callback in self._on_leadership:
@@ -577,7 +559,6 @@ class _Core:
         leads = replica.leads
         leader = replica._getLeader()  # noqa: SLF001 - the library's own name for it
         term = int(replica.raftCurrentTerm)
-        old = self._group._view  # noqa: SLF001
         self._group._view = _View(  # noqa: SLF001
             leads=leads,
             leader=None if leader is None else CoordinatorId(leader.id),
@@ -585,7 +566,6 @@ class _Core:
             ready=bool(replica.isReady()),
             ticked_at=time.monotonic(),
         )
-        new = self._group._view  # noqa: SLF001
         if (members := replica.membership.current) is not self._members:
             self._members = members
             seats = {name: self._config.seat(name, seat) for name, seat in members.seats.items()}
@@ -603,8 +583,6 @@ class _Core:
             self._announced_leading = leads
             self._announced_term = term
             self.deliver(partial(self._group._leadership_changed, leads, term))  # noqa: SLF001
-        if (old.leader, old.ready) != (new.leader, new.ready):
-            self.deliver(self._group._changed.set)  # noqa: SLF001
 
     def _housekeep(self, replica: Replica) -> None:
         self.transport.check()

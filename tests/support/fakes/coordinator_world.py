@@ -98,7 +98,7 @@ from protocol.control.messages import (
     TopologyAccepted,
     TopologyChanged,
     decode_from_coordinator,
-    decode_to_coordinator,
+    decode_from_participant,
     encode_control,
 )
 from protocol.control.written import Written
@@ -317,7 +317,7 @@ class FakeParticipant:
             return
         coordinator = self.at
         connection = self.connection
-        event = MessageArrived(connection=connection, message=decode_to_coordinator(encode_control(message)))
+        event = MessageArrived(connection=connection, message=decode_from_participant(encode_control(message)))
         self.world.later(
             self.world.delay(), lambda: connection in coordinator.connections and coordinator.feed(event), lane=self.id
         )

@@ -323,3 +323,15 @@ class World:
         for c in self.channels:
             assert sent[c][: len(received[c])] == received[c], f"orphan on {c}"
         return states, {c: sent[c][len(received[c]) :] for c in self.channels}
+
+
+def unreachable_from(topology: Topology, starters: list[str]) -> tuple[ParticipantId, ...]:
+    """Members that would never take part if only these got the start command, sorted."""
+    reached = set(topology.participants()).intersection(starters)
+    frontier = sorted(reached)
+    while frontier:
+        for _source, target in topology.outgoing(frontier.pop()):
+            if target not in reached:
+                reached.add(target)
+                frontier.append(target)
+    return tuple(participant for participant in topology.participants() if participant not in reached)

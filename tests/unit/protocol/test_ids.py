@@ -11,7 +11,6 @@ from protocol.ids import (
     ChannelId,
     ParticipantId,
     agent_id,
-    channel_id,
     check_name,
     cluster_name,
     coordinator_id,
@@ -75,10 +74,5 @@ def test_error_messages_for_any_text_are_short_and_printable(text: str):
     assert len(refusal) < 250
 
 
-def test_a_channel_joins_two_different_participants():
-    p = ParticipantId("p")
-    q = ParticipantId("q")
-    assert channel_id(p, q) == ChannelId(p, q)
-    assert str(channel_id(p, q)) == "p->q"
-    with pytest.raises(IllegalName):
-        channel_id(p, p)
+def test_a_channel_is_shown_as_an_arrow():
+    assert str(ChannelId(ParticipantId("p"), ParticipantId("q"))) == "p->q"

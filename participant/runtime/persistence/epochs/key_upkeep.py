@@ -178,11 +178,6 @@ class KeyUpkeep(Part):
         if due_for_merge(runs) or self._has_expired(runs) or self._has_deletions(table) or self._damaged_blocks(runs):
             self._task = self._tasks.spawn(self._compact(table), name="compact idempotency keys")
 
-    async def wait_compacted(self) -> None:
-        """Wait until the background work has finished."""
-        if self._task is not None:
-            await asyncio.wait({self._task})
-
     async def purge(self) -> None:
         """Remove every deleted reply that a committed epoch holds, so that later epochs do not contain it.
 

@@ -23,11 +23,13 @@ from protocol.control.messages import (
     Register,
     Registered,
     RegisterRefused,
-    decode_to_participant,
+    decode_from_coordinator,
     encode_control,
 )
 from protocol.limits import CONTROL_BYTES_MAX
 from tests.integration.api_fixture import KEYS, bearer, listening
+
+FIRST_CONNECTION = 1
 
 
 class Sink:
@@ -90,7 +92,7 @@ def register(name: str = "p1", **fields) -> bytes:
 
 async def registered(socket) -> Registered:
     await socket.send_bytes(register())
-    answer = decode_to_participant((await socket.receive(5)).data)
+    answer = decode_from_coordinator((await socket.receive(5)).data)
     assert isinstance(answer, Registered)
     return answer
 
@@ -110,13 +112,13 @@ async def test_a_registered_participant_exchanges_messages_of_its_own_session():
     async with a_hub() as (hub, sink, url), a_socket(url) as socket:
         answer = await registered(socket)
         await socket.send_bytes(encode_control(Heartbeat(session=answer.session)))
-        assert hub.send_to_session(answer.session, AbortEpoch(term=1, session=answer.session, epoch=4, reason="x"))
-        order = decode_to_participant((await socket.receive(5)).data)
+        assert hub.send(FIRST_CONNECTION, AbortEpoch(term=1, session=answer.session, epoch=4, reason="x"))
+        order = decode_from_coordinator((await socket.receive(5)).data)
         assert isinstance(order, AbortEpoch)
         await socket.close()
         assert await asyncio.wait_for(sink.lost.get(), 5) == (1, "closed by the peer")
         assert sink.received == [(1, Heartbeat(session=answer.session))]
-        assert not hub.send_to_session(answer.session, AbortEpoch(term=1, session=1, epoch=4, reason="x"))
+        assert not hub.send(FIRST_CONNECTION, AbortEpoch(term=1, session=1, epoch=4, reason="x"))
 
 
 async def test_a_message_for_another_session_closes_the_connection_that_sent_it():
@@ -182,7 +184,7 @@ async def test_a_session_that_comes_back_takes_over_from_its_older_connection():
     async with a_hub() as (hub, sink, url), a_socket(url) as older, a_socket(url) as newer:
         session = (await registered(older)).session
         await newer.send_bytes(register(session=session))
-        assert decode_to_participant((await newer.receive(5)).data).session == session
+        assert decode_from_coordinator((await newer.receive(5)).data).session == session
         assert (await close_code(older))[0] == connections.CLOSE_REPLACED
         lost = await asyncio.wait_for(sink.lost.get(), 5)
         assert lost == (1, "the session continues on a newer connection")
@@ -193,7 +195,7 @@ async def test_a_follower_says_where_the_leader_is_and_closes():
     async with a_hub() as (hub, sink, url), a_socket(url) as socket:
         sink.refusal = RegisterRefused(code="not-leader", sentence="c2 leads", leader="http://127.0.0.1:7401")
         await socket.send_bytes(register())
-        assert decode_to_participant((await socket.receive(5)).data) == sink.refusal
+        assert decode_from_coordinator((await socket.receive(5)).data) == sink.refusal
         assert await close_code(socket) == (connections.CLOSE_NOT_LEADER, "not-leader")
         assert hub.counts["not_leader"] == 1
 
@@ -252,7 +254,7 @@ async def test_a_peer_that_reads_no_commands_is_dropped_before_they_fill_memory(
         session = (await registered(socket)).session
         order = AbortEpoch(term=1, session=session, epoch=1, reason="x" * 100_000)
         sent = 0
-        while hub.send_to_session(session, order) and sent < 1_000:
+        while hub.send(FIRST_CONNECTION, order) and sent < 1_000:
             sent += 1
         # Nothing ran between the sends: the queue hit its bound and the connection is closing.
         assert (await close_code(socket))[0] == connections.CLOSE_TOO_SLOW
@@ -272,14 +274,14 @@ async def test_a_token_that_is_bound_to_a_participant_registers_no_other():
     async with a_hub() as (_hub, sink, url), aiohttp.ClientSession() as session:
         async with session.ws_connect(f"{url}/v1/participant", headers=headers) as socket:
             await socket.send_bytes(encode_control(Register(cluster="shop", participant="p2", boot_id="0" * 32)))
-            answer = decode_to_participant((await socket.receive(10)).data)
+            answer = decode_from_coordinator((await socket.receive(10)).data)
             assert isinstance(answer, RegisterRefused)
             assert answer.code == "wrong-token"
             assert answer.sentence == "this token is p1's"
             assert (await close_code(socket))[0] == connections.CLOSE_REFUSED
         async with session.ws_connect(f"{url}/v1/participant", headers=headers) as socket:
             await socket.send_bytes(encode_control(Register(cluster="shop", participant="p1", boot_id="0" * 32)))
-            assert isinstance(decode_to_participant((await socket.receive(10)).data), Registered)
+            assert isinstance(decode_from_coordinator((await socket.receive(10)).data), Registered)
         assert sink.session == 1
         async with session.get(f"{url}/v1/status", headers=headers) as response:
             assert response.status == 403

@@ -9,7 +9,7 @@ from participant import Agent, CallFailed, DeadLetter, Participant, Rejected, ha
 from participant.runtime.execution.steps.ledger_client import LedgerClient
 from participant.runtime.lifecycle.wiring import Wiring
 from participant.runtime.persistence.epochs import key_upkeep
-from tests.support.waiting import until
+from tests.support.waiting import keys_compacted, until
 
 ANN = "account/ann"
 DAY = 86_400
@@ -60,7 +60,7 @@ def on_day(tmp_path, monkeypatch):
         async with Participant(hosts=[Account, Desk], folder=tmp_path, **settings) as host:
             await host.wait_quiet()
             host._running().key_upkeep.compact_if_due()
-            await host._running().key_upkeep.wait_compacted()
+            await keys_compacted(host._running().key_upkeep)
             yield host
 
     return start

@@ -17,7 +17,7 @@ from protocol.errors import ConfigError, ObjectCorrupt, Refused
 from protocol.offline.verify import verify_epoch
 from tests.integration.in_process.sleep.sleeping_guests import AwayStore, Inn
 from tests.integration.in_process.snapshots.scrub_rig import scrub
-from tests.support.waiting import until
+from tests.support.waiting import keys_compacted, until
 
 ANN = "account/ann"
 DAY = 86_400
@@ -55,7 +55,7 @@ async def bank(request, tmp_path):
 
 async def compacted(bank):
     await bank.epoch()
-    await bank.host._running().key_upkeep.wait_compacted()
+    await keys_compacted(bank.host._running().key_upkeep)
     return await bank.epoch()
 
 
@@ -136,7 +136,7 @@ async def test_a_reply_in_a_suspect_pack_survives_if_a_reread_or_the_cache_has_i
         patch.setattr(ChunkReader, "read", misread)
         driver.epoch_writer.capturer.avoid(block.ref.pack, [])
         driver.key_upkeep.compact_if_due()
-        await driver.key_upkeep.wait_compacted()
+        await keys_compacted(driver.key_upkeep)
     assert [agent for agent, _ in (await bank.epoch())._reader.replies("p1")] == [ANN]
     await bank.restart()
     assert await pay(bank, "old", LARGE) == 1
@@ -187,7 +187,7 @@ async def test_a_key_lasts_for_its_lifetime_across_restarts(tmp_path, monkeypatc
             await host.wait_quiet()
             await host._running().input.log._receipts.drop_recovered()
             host._running().key_upkeep.compact_if_due()
-            await host._running().key_upkeep.wait_compacted()
+            await keys_compacted(host._running().key_upkeep)
             return [(await host.ingest(ANN, Pay(), token=token)).duplicate for token in tokens]
 
     assert await run_at(0, "old") == [False]
@@ -203,10 +203,10 @@ async def wait_log_based_on(host, epoch):
 
 async def sweep(host):
     upkeep = host._running().key_upkeep
-    await upkeep.wait_compacted()
+    await keys_compacted(upkeep)
     upkeep._next_expiry = 0
     upkeep.compact_if_due()
-    await upkeep.wait_compacted()
+    await keys_compacted(upkeep)
 
 
 @pytest.fixture

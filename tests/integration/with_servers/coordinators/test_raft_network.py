@@ -490,7 +490,7 @@ async def test_an_entry_of_a_newer_build_stops_an_older_one_before_it_and_is_app
         )
         await group.start()
         if starts == 0:
-            await group.wait_leader()
+            await until(lambda group=group: group.leader)
             with pytest.raises((Unreachable, Refused)):
                 await group.submit(newer, 5)
         assert isinstance(await asyncio.wait_for(fatal, 5), UnsupportedVersion)
@@ -538,11 +538,11 @@ async def test_a_journal_that_cannot_be_written_ends_the_group(tmp_path, monkeyp
 async def test_stopping_answers_all_pending_requests_and_is_idempotent(tmp_path):
     running = Running(group_configs(tmp_path)["c2"])
     await running.group.start()
-    waiting = asyncio.create_task(running.group.wait_leader(timeout=30))
+    waiting = asyncio.create_task(running.group.barrier(timeout=30))
     await asyncio.sleep(0)
     await running.group.stop()
     await running.group.stop()
-    with pytest.raises(Refused):
-        await waiting
+    with pytest.raises((Refused, Unreachable)):
+        await asyncio.wait_for(waiting, 5)
     with pytest.raises(Refused):
         await running.group.barrier()

@@ -9,7 +9,7 @@ import signal
 import aiohttp
 import pytest
 
-from protocol.control.messages import Register, RegisterRefused, decode_to_participant, encode_control
+from protocol.control.messages import Register, RegisterRefused, decode_from_coordinator, encode_control
 from protocol.epochs.digests import manifest_key
 from protocol.ids import ClusterName
 from protocol.storage import open_store
@@ -251,7 +251,7 @@ async def test_a_follower_points_participants_to_the_leader(tmp_path):
             session.ws_connect(f"{follower.url}/v1/participant", headers=headers) as socket,
         ):
             await socket.send_bytes(encode_control(Register(cluster=CLUSTER, participant="p1", boot_id="0" * 32)))
-            answer = decode_to_participant((await socket.receive(10)).data)
+            answer = decode_from_coordinator((await socket.receive(10)).data)
             assert isinstance(answer, RegisterRefused)
             assert answer.code == "not-leader"
             assert answer.leader == leader.url

@@ -244,7 +244,7 @@ async def test_an_invalid_registration_is_refused_with_its_code(tmp_path, change
         other = ScriptedParticipant(running, "p2")
         import aiohttp
 
-        from protocol.control.messages import decode_to_participant, encode_control
+        from protocol.control.messages import decode_from_coordinator, encode_control
 
         headers = {"Authorization": f"Bearer {running.keys.token('participant')}"}
         async with (
@@ -258,7 +258,7 @@ async def test_an_invalid_registration_is_refused_with_its_code(tmp_path, change
                 "agents": ("buyer/p2",),
             }
             await socket.send_bytes(encode_control(Register(**{**fields, **changes})))
-            answer = decode_to_participant((await socket.receive(10)).data)
+            answer = decode_from_coordinator((await socket.receive(10)).data)
         assert isinstance(answer, RegisterRefused | Fenced)
         assert isinstance(answer, Fenced) or answer.code == code
         assert (await trigger(running))["state"] == "committed"

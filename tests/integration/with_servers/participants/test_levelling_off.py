@@ -17,6 +17,7 @@ from participant.runtime.persistence.ledgers import archiver
 from participant.runtime.persistence.ledgers.archive import Archive
 from participant.snapshots.keys import retention as key_retention
 from tests.integration.with_servers.security.erasure_rig import SHORT_RETENTION
+from tests.support.waiting import keys_compacted
 
 ROUNDS = 22
 EARLY = range(6, 10)
@@ -91,7 +92,7 @@ async def test_storage_levels_off(site, monkeypatch, keep_tokens):
         samples.append({**sizes, "all files and rows": sum(len(data) for _, data in site.stored())})
 
     # A leak of keys is too small to show in the sizes.
-    await team._running().key_upkeep.wait_compacted()
+    await keys_compacted(team._running().key_upkeep)
     assert CALLS <= team.statistics()["inputs_had"] <= ROUNDS * CALLS * 2 // 3
     for name in ("epochs", "keys and replies", "input", "steps"):
         assert samples[-1][name] >= CALLS * RANDOM_BYTES, name

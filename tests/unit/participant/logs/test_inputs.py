@@ -102,7 +102,6 @@ def test_log_retains_input_for_fewer_recent_epochs_when_space_is_short():
     assert index.deletable() == 11
     index.apply(1_001, MarkRecord(MARKS_KEPT + 1, 10 * (MARKS_KEPT + 1)))
     assert index.deletable() == 21
-    assert index.newest_mark == MarkRecord(MARKS_KEPT + 1, 10 * (MARKS_KEPT + 1))
     assert InputIndex().deletable(keep=1) == 0
 
 

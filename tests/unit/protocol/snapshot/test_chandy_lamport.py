@@ -33,7 +33,7 @@ from protocol.snapshot.chandy_lamport import (
     SnapshotMachine,
     TopologySet,
 )
-from tests.support.fakes.snapshot_world import NOW, World, channel
+from tests.support.fakes.snapshot_world import NOW, World, channel, unreachable_from
 
 C1, C2, C3 = (channel(f"p{n}", "q") for n in (1, 2, 3))
 OUT1 = channel("q", "p1")
@@ -295,7 +295,7 @@ def test_participant_without_any_channel_completes():
 
 def test_participant_unreachable_by_markers_joins_by_its_start_command():
     world = World({"p": 1, "q": 2, "r": 3}, [channel("p", "q"), channel("q", "p"), channel("r", "p")])
-    assert world.topology.unreachable_from([ParticipantId("p")]) == ("r",)
+    assert unreachable_from(world.topology, [ParticipantId("p")]) == ("r",)
     for name in world.topology.starters("minimal"):
         world.start(name, 1)
     for c in world.channels * 3:

@@ -6,12 +6,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.ids import ParticipantId
-from protocol.snapshot.cut import Violation, check_channel, check_cut, check_recorded, violations
+from protocol.snapshot.cut import Violation, check_channel, check_cut, violations
 from tests.support.fakes.snapshot_world import World, channel
 
 C = channel("a", "b")
@@ -167,45 +165,3 @@ def test_violation_reads_as_a_sentence():
     assert str(Violation(kind="incomplete", participant=ParticipantId("p"), detail="no report")) == (
         "incomplete at participant p: no report"
     )
-    assert str(check_recorded([], 0, 1)[0]).startswith("lost at a channel (sent 1, received 0, item 1)")
-
-
-# --- plain facts ----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("numbers", "received", "sent", "expected"),
-    [
-        ([3, 4, 5], 2, 5, []),
-        ([], 5, 5, []),
-        ([], 0, 0, []),
-        ([4, 5], 2, 5, [("lost", 3)]),
-        ([3, 5], 2, 5, [("lost", 4)]),
-        ([3, 4], 2, 5, [("lost", 5)]),
-        ([3, 5, 4], 2, 5, [("order", 4)]),
-        ([3, 4, 4, 5], 2, 5, [("duplicate", 4)]),
-        ([3, 4, 5, 6], 2, 5, [("orphan-in-channel", 6)]),
-        ([2, 3, 4, 5], 2, 5, [("counted-twice", 2)]),
-        ([], 6, 5, [("orphan", 6)]),
-        ([5, 4, 3, 3], 2, 6, [("duplicate", 3), ("lost", 6), ("order", 4)]),
-        (None, 1, 1, [("incomplete", None)]),
-        ([], None, 1, [("incomplete", None)]),
-        ([], 1, None, [("incomplete", None)]),
-    ],
-)
-def test_plain_facts_are_classified(numbers, received, sent, expected):
-    found = check_recorded(numbers, received, sent, channel=C)
-    assert [(violation.kind, violation.number) for violation in found] == expected
-    assert all(violation.channel == C for violation in found)
-
-
-@given(st.lists(st.integers(-2, 9), max_size=8), st.integers(0, 6), st.integers(0, 6))
-def test_only_the_exact_in_flight_range_in_order_passes(numbers: list[int], received: int, sent: int):
-    """Against the definition, said in one line."""
-    consistent = received <= sent and numbers == list(range(received + 1, sent + 1))
-    assert (check_recorded(numbers, received, sent) == ()) == consistent
-
-
-def test_claimed_counts_cannot_make_the_check_slow():
-    found = check_recorded([1], 0, 1 << 62)
-    assert [(violation.kind, violation.number) for violation in found] == [("lost", 2)]

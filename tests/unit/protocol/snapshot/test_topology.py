@@ -13,7 +13,7 @@ from protocol.errors import ConfigError, IllegalName
 from protocol.ids import AgentId, ParticipantId, TopologyVersion
 from protocol.members import Member
 from protocol.snapshot.topology import Topology, check_targets
-from tests.support.fakes.snapshot_world import channel
+from tests.support.fakes.snapshot_world import channel, unreachable_from
 
 
 def topology(*members: Member) -> Topology:
@@ -88,15 +88,15 @@ def test_ring_needs_one_starter():
     assert t.components() == (("a", "b", "c"),)
     assert t.starters("minimal") == ("a",)
     assert t.starters() == ("a", "b", "c")
-    assert t.unreachable_from(["b"]) == ()
+    assert unreachable_from(t, ["b"]) == ()
 
 
 def test_starters_are_the_pipeline_source_and_the_isolated_member():
     t = topology(member("sink"), member("mid", "sink"), member("src", "mid"), member("alone"))
     assert t.source_components() == (("alone",), ("src",))
     assert t.starters("minimal") == ("alone", "src")
-    assert t.unreachable_from(["mid"]) == ("alone", "src")
-    assert t.unreachable_from(["stranger"]) == ("alone", "mid", "sink", "src")
+    assert unreachable_from(t, ["mid"]) == ("alone", "src")
+    assert unreachable_from(t, ["stranger"]) == ("alone", "mid", "sink", "src")
 
 
 def test_source_component_may_be_a_ring_of_its_own():
@@ -139,9 +139,9 @@ GRAPHS = st.dictionaries(st.sampled_from(NAMES), st.sets(st.sampled_from(NAMES))
 @given(GRAPHS)
 def test_minimal_starters_reach_everybody_and_none_is_superfluous(t: Topology):
     starters = t.starters("minimal")
-    assert t.unreachable_from(starters) == ()
+    assert unreachable_from(t, starters) == ()
     for starter in starters:
-        assert starter in t.unreachable_from([other for other in starters if other != starter])
+        assert starter in unreachable_from(t, [other for other in starters if other != starter])
 
 
 @given(GRAPHS)
@@ -153,6 +153,6 @@ def test_components_partition_the_members(t: Topology):
             mutual = {
                 other
                 for other in t.participants()
-                if other not in t.unreachable_from([name]) and name not in t.unreachable_from([other])
+                if other not in unreachable_from(t, [name]) and name not in unreachable_from(t, [other])
             }
             assert mutual == set(component)

@@ -5,7 +5,6 @@ import os
 import resource
 import stat
 import subprocess
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -189,7 +188,8 @@ def test_a_put_is_atomic_under_a_crash_at_any_call(tmp_path, number, after):
     assert survivor.get(KEY, size_max=1000) == DATA
     with pytest.raises(ObjectConflict):
         survivor.put(KEY, b"other")
-    survivor.remove_leftovers(older_than_ns=0, now_ns=time.time_ns() + 10**9)
+    for leftover, _size in list(survivor.leftovers()):
+        survivor.delete_leftover(leftover)
     assert files(tmp_path) == ["demo/format.json", f"demo/{KEY}"]
 
 
@@ -200,13 +200,14 @@ def test_the_crash_points_cover_every_call_of_a_put(tmp_path):
     assert len(system.calls) == 1 + max(number for number, _ in crash_points())
 
 
-def test_leftovers_of_crashes_are_never_listed_and_removed_only_when_old(store, tmp_path):
+def test_leftovers_of_crashes_are_not_listed_as_objects_and_can_be_deleted(store, tmp_path):
     with pytest.raises(Crash):
         FilesystemStore(tmp_path, "demo", system=Scripted(crash, at="link")).put(KEY, DATA)
     (leftover,) = [name for name in files(tmp_path) if ".tmp-" in name]
     assert list(store.list("")) == ["format.json"]
-    assert store.remove_leftovers(older_than_ns=3600 * 10**9, now_ns=time.time_ns()) == ()
-    assert store.remove_leftovers(older_than_ns=0, now_ns=time.time_ns() + 10**9) == (leftover.removeprefix("demo/"),)
+    ((path, _size),) = store.leftovers()
+    assert path == leftover.removeprefix("demo/")
+    store.delete_leftover(path)
     assert files(tmp_path) == ["demo/format.json"]
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.runtime.participants.command_encoder import CommandEncoder
 from protocol.control.member_deltas import DeltaDecoder
-from protocol.control.messages import Left, Restore, TopologyChanged, decode_to_participant, encode_control
+from protocol.control.messages import Left, Restore, TopologyChanged, decode_from_coordinator, encode_control
 from protocol.errors import MalformedFrame
 from protocol.members import Member
 
@@ -40,7 +40,7 @@ def test_connections_that_skip_versions_repeat_them_or_reconnect_get_every_list_
                 encoder.forget(connection)
                 decoders[connection] = DeltaDecoder()
             message = random.choice((topology, restore))(version, members)
-            assert decoders[connection].expand(decode_to_participant(encoder.encode(connection, message))) == message
+            assert decoders[connection].expand(decode_from_coordinator(encoder.encode(connection, message))) == message
 
 
 def join_among(count, command=topology):
@@ -56,4 +56,4 @@ def test_the_size_of_a_change_does_not_depend_on_the_number_of_members(command):
 
 def test_a_delta_without_its_base_is_refused():
     with pytest.raises(MalformedFrame, match="changes to topology 1"):
-        DeltaDecoder().expand(decode_to_participant(join_among(2)))
+        DeltaDecoder().expand(decode_from_coordinator(join_among(2)))
