@@ -28,7 +28,6 @@ from protocol.version import __version__
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
 COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "agent": (
@@ -168,31 +167,11 @@ class LazyGroup(click.Group):
 @click.version_option(__version__, message="cleancut %(version)s")
 @cluster_options
 @click.pass_context
-def root(
-    context: click.Context,
-    *,
-    coordinators: str | None,
-    folder: Path | None,
-    database: str | None,
-    secret_file: Path | None,
-    token_file: Path | None,
-    ca: Path | None,
-    timeout: float | None,
-    as_json: bool,
-) -> None:
+def root(context: click.Context, /, **flags: Any) -> None:  # noqa: ANN401 - the fields of `ConnectionFlags`
     """Stateful AI agents that survive crashes and deploys, built on consistent global snapshots."""
     from coordinator.cli.arguments.settings import ConnectionFlags
 
-    context.obj = ConnectionFlags(
-        coordinators=coordinators,
-        folder=folder,
-        database=database,
-        secret_file=secret_file,
-        token_file=token_file,
-        ca=ca,
-        timeout=timeout,
-        as_json=as_json,
-    )
+    context.obj = ConnectionFlags(**flags)
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:

@@ -23,9 +23,9 @@ import time
 from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.config import STORE_FENCE, CoordinatorConfig, load_config, parse_address
-from coordinator.leader.ages import epoch_sealed
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
+from coordinator.runtime.api.running import LeaderViews
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.data_folder import DataDir
 from coordinator.runtime.http.event_stream import EventLog
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
 
     from coordinator.config import Address
     from coordinator.ledger import EpochRecord
-    from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.disasters.traces import StoreEvidence
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.raft.seats import Seat
@@ -69,7 +68,7 @@ RAISE_AGAIN_SECONDS: Final = 30.0
 """Retry interval for the format upgrade. A full or unavailable store must not stop a coordinator."""
 
 
-class Service:
+class Service(LeaderViews):
     """One running coordinator. Attributes are set up in `start` and read by the API."""
 
     access: AccessCounts
@@ -384,21 +383,6 @@ class Service:
     def caught_up(self) -> bool:
         """Whether the ledger has everything that was committed before this process started. Once true, it stays so."""
         return self._caught_up
-
-    @property
-    def leads(self) -> bool:
-        """Whether this coordinator leads and has its own entry in the log."""
-        return self.driver.leader.leading
-
-    @property
-    def live(self) -> LiveView | None:
-        """The leader's unreplicated state, or None on a follower."""
-        return self.driver.leader.live(self.clock.now()) if self.leads else None
-
-    def sealed_for(self, record: EpochRecord) -> int:
-        """Nanoseconds since this epoch was sealed."""
-        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
-        return max(0, self.clock.wall() - record.sealed_at) if known is None else known
 
     @property
     def leader_id(self) -> str | None:

@@ -23,16 +23,16 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from participant.machine.outbox import Receipt
-from participant.sinks.base import BatchRefused, SinkError, SinkOutput, sink_name
-from participant.sinks.expiry import Expiry, expire
+from participant.sinks.base import BatchRefused, SinkError, SinkOutput
 from participant.sinks.file_mark import MARK_SUFFIX, Verdict, judge, write_mark
+from participant.sinks.table_sink import TableSink
 from participant.sinks.tables import Tables
-from participant.sinks.threads import OwnThread
 from protocol.errors import FencedError
 from protocol.outages import is_outage
 from protocol.outputs.output import FencingToken
@@ -60,7 +60,7 @@ def json_line(output: SinkOutput) -> bytes:
     return finite_json(output.value) + b"\n"
 
 
-class FileSink:
+class FileSink(TableSink):
     """Appends each output to a file exactly once, using a SQLite index beside the file.
 
     Args:
@@ -80,14 +80,11 @@ class FileSink:
         encode: Callable[[SinkOutput], bytes] = json_line,
         adopt: bool = False,
     ) -> None:
-        self.name = sink_name(name)
+        super().__init__(name)
         self.path = str(read_path(f"path of sink {name}", path))
         self._encode = encode
         self._adopt = adopt
         self._tables = Tables("cleancut")
-        self._thread = OwnThread(f"sink {name}")
-        self._cluster = ""
-        """The cluster of the newest writer."""
         self._index: sqlite3.Connection | None = None
         self._file = -1
         self._mark = -1
@@ -95,42 +92,13 @@ class FileSink:
     async def open(self, writer: FencingToken) -> None:
         """See `Sink`. Cuts a torn tail off."""
         self._cluster = writer.cluster
-        await self._thread.run(lambda: self._transact(lambda cursor: self._admit(cursor, writer)))
+        await self._run(lambda cursor: self._admit(cursor, writer))
 
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         def take(cursor: Cursor) -> list[Receipt]:
             return self._tables.take(cursor, self.name, writer, outputs, self._append)
 
-        return await self._thread.run(lambda: self._transact(take))
-
-    async def raise_fence(self, incarnation: int) -> None:
-        await self._thread.run(
-            lambda: self._transact(
-                lambda cursor: self._tables.raise_fence(cursor, self.name, incarnation, self._cluster)
-            )
-        )
-
-    async def count_outputs_after(self, epoch: int) -> int:
-        """Count the outputs emitted after this epoch's cut."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: self._tables.count_after(cursor, self.name, epoch))
-        )
-
-    async def outputs_after(self, epoch: int, limit: int = 0) -> list[tuple[str, str, int]]:
-        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: self._tables.outputs_after(cursor, self.name, epoch, limit))
-        )
-
-    async def expire_tokens(self, expiry: Expiry) -> bool:
-        """Delete some tokens that no retained epoch needs. Returns whether more may remain."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: expire(cursor, self._tables, self.name, expiry))
-        )
-
-    async def close(self) -> None:
-        await self._thread.run(self._drop)
-        self._thread.close()
+        return await self._run(take)
 
     # --- in the thread ------------------------------------------------------------------------------------------------
 
@@ -306,11 +274,7 @@ def end_of(path: str | Path, name: str) -> int:
         name: The sink's name.
     """
     # With "rw" SQLite undoes the transaction of a writer that has crashed. If it may not write, it only reads.
-    index = sqlite3.connect(
-        f"{read_path('path', path).absolute().as_uri()}{INDEX_SUFFIX}?mode=rw", uri=True, timeout=LOCK_SECONDS
-    )
-    try:
+    uri = f"{read_path('path', path).absolute().as_uri()}{INDEX_SUFFIX}?mode=rw"
+    with closing(sqlite3.connect(uri, uri=True, timeout=LOCK_SECONDS)) as index:
         row = index.execute("SELECT end_at FROM cleancut_file WHERE sink = ?", (name,)).fetchone()
         return 0 if row is None else int(row[0])
-    finally:
-        index.close()

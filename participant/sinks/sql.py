@@ -21,11 +21,10 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from participant.machine.outbox import Outcome, Receipt
-from participant.sinks.base import SinkError, SinkOutput, keeps_receipts, sink_name
+from participant.sinks.base import SinkError, SinkOutput, keeps_receipts
 from participant.sinks.encoding import BadOutput, Encoder
-from participant.sinks.expiry import Expiry, expire
+from participant.sinks.table_sink import TableSink
 from participant.sinks.tables import Tables
-from participant.sinks.threads import OwnThread
 from protocol.advice import install_command
 from protocol.errors import ConfigError, FencedError
 from protocol.outputs.output import FencingToken
@@ -88,7 +87,7 @@ def _connecting_to(url: str) -> Callable[[], Connection]:
     return Connector(url, "connect").connect
 
 
-class SqlSink:
+class SqlSink(TableSink):
     """Inserts each output into a SQL table exactly once, through a DB-API 2.0 connection.
 
     Args:
@@ -113,7 +112,7 @@ class SqlSink:
         paramstyle: str = "qmark",
         prefix: str = "cleancut",
     ) -> None:
-        self.name = sink_name(name)
+        super().__init__(name)
         if isinstance(connect, str):
             connect = _connecting_to(connect)
             paramstyle = "format"
@@ -122,48 +121,16 @@ class SqlSink:
         self._encoder = Encoder(lambda output: tuple(row(output.value)))
         self._setup = (setup,) if setup and isinstance(setup, str) else tuple(setup)
         self._tables = Tables(prefix, paramstyle=paramstyle)
-        self._thread = OwnThread(f"sink {name}")
-        self._cluster = ""
-        """The cluster of the newest writer."""
         self._connection: Connection | None = None
 
     async def open(self, writer: FencingToken) -> None:
         self._cluster = writer.cluster
-        await self._thread.run(lambda: self._transact(lambda cursor: self._tables.admit(cursor, self.name, writer)))
+        await self._run(lambda cursor: self._tables.admit(cursor, self.name, writer))
 
     @keeps_receipts
     async def deliver(self, writer: FencingToken, outputs: Sequence[SinkOutput]) -> list[Receipt]:
         """See `Sink`. An output whose row is wrong is refused; the others are taken."""
         return await self._thread.run(lambda: self._deliver(writer, outputs))
-
-    async def raise_fence(self, incarnation: int) -> None:
-        await self._thread.run(
-            lambda: self._transact(
-                lambda cursor: self._tables.raise_fence(cursor, self.name, incarnation, self._cluster)
-            )
-        )
-
-    async def count_outputs_after(self, epoch: int) -> int:
-        """Count the outputs emitted after this epoch's cut."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: self._tables.count_after(cursor, self.name, epoch))
-        )
-
-    async def outputs_after(self, epoch: int, limit: int = 0) -> list[tuple[str, str, int]]:
-        """List the outputs emitted after this epoch's cut, as (token, agent, preceding epoch)."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: self._tables.outputs_after(cursor, self.name, epoch, limit))
-        )
-
-    async def expire_tokens(self, expiry: Expiry) -> bool:
-        """Delete some tokens that no retained epoch needs. Returns whether more may remain."""
-        return await self._thread.run(
-            lambda: self._transact(lambda cursor: expire(cursor, self._tables, self.name, expiry))
-        )
-
-    async def close(self) -> None:
-        await self._thread.run(self._drop)
-        self._thread.close()
 
     # --- in the thread ------------------------------------------------------------------------------------------------
 

@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from collections import Counter
+from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -277,6 +278,20 @@ def epoch_gone(epoch: int) -> Refused:
     return Refused("epoch-gone", f"retention has removed epoch {epoch}, or it was never committed; {remedy}")
 
 
+@contextmanager
+def retained_epoch(store: ObjectStore, epoch: int, sealed: str | None) -> Iterator[StoredEpoch]:
+    """Open an epoch without its sleepers. Raises `epoch_gone` if the collector removes it before the block ends."""
+    try:
+        yield StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False)
+    except ObjectMissing, ObjectCorrupt:
+        if is_removed(store, epoch):
+            raise epoch_gone(epoch) from None
+        raise
+    # The collector deletes the manifest first. After that, agents look damaged and erased ones are not listed as such.
+    if is_removed(store, epoch):
+        raise epoch_gone(epoch)
+
+
 def find_agents(
     store: ObjectStore, epoch: int, query: AgentQuery, kinds: Mapping[str, DeclaredState], *, sealed: str | None = None
 ) -> FoundPage:
@@ -294,17 +309,8 @@ def find_agents(
         Refused: ``epoch-gone``.
         StoreError: The store has failed, or the list of agents itself is damaged.
     """
-    try:
-        stored = StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False)
-        page = _prepare(store, stored, query, kinds).page()
-    except ObjectMissing, ObjectCorrupt:
-        if is_removed(store, epoch):
-            raise epoch_gone(epoch) from None
-        raise
-    # The collector deletes the manifest first. After that, agents look damaged and erased ones are not listed as such.
-    if is_removed(store, epoch):
-        raise epoch_gone(epoch)
-    return page
+    with retained_epoch(store, epoch, sealed) as stored:
+        return _prepare(store, stored, query, kinds).page()
 
 
 def _prepare(store: ObjectStore, epoch: StoredEpoch, query: AgentQuery, kinds: Mapping[str, DeclaredState]) -> _Search:

@@ -13,7 +13,7 @@ import functools
 import os
 import shlex
 import stat
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -368,30 +368,8 @@ def pass_session[R](function: Callable[..., R]) -> Callable[..., R]:
     @cluster_options
     @click.pass_context
     @functools.wraps(function)
-    def with_session(
-        context: click.Context,
-        /,
-        *args: Any,  # noqa: ANN401 - whatever options the command declares
-        coordinators: str | None,
-        folder: Path | None,
-        database: str | None,
-        secret_file: Path | None,
-        token_file: Path | None,
-        ca: Path | None,
-        timeout: float | None,
-        as_json: bool,
-        **kwargs: Any,  # noqa: ANN401
-    ) -> R:
-        given = ConnectionFlags(
-            coordinators=coordinators,
-            folder=folder,
-            database=database,
-            secret_file=secret_file,
-            token_file=token_file,
-            ca=ca,
-            timeout=timeout,
-            as_json=as_json,
-        )
+    def with_session(context: click.Context, /, *args: Any, **kwargs: Any) -> R:  # noqa: ANN401 - the command's options
+        given = ConnectionFlags(**{flag.name: kwargs.pop(flag.name) for flag in fields(ConnectionFlags)})
         root_flags = context.find_object(ConnectionFlags)
         session = Session(given=given if root_flags is None else given.merged_with(root_flags))
         context.meta[SESSION] = session

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
+from coordinator.leader.ages import epoch_sealed
+
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
@@ -119,3 +121,23 @@ class RunningCoordinator(Protocol):
     def probe_store(self) -> None:
         """Write and delete a small object; blocks. Raises `StoreError`."""
         ...
+
+
+class LeaderViews:
+    """The members of `RunningCoordinator` that are the same in every mode, because they only ask the leader."""
+
+    clock: Clock
+    driver: Driver
+
+    @property
+    def leads(self) -> bool:
+        """Whether this coordinator leads, and has its own entry in the ledger."""
+        return self.driver.leader.leading
+
+    @property
+    def live(self) -> LiveView | None:
+        return self.driver.leader.live(self.clock.now()) if self.leads else None
+
+    def sealed_for(self, record: EpochRecord) -> int:
+        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
+        return max(0, self.clock.wall() - record.sealed_at) if known is None else known

@@ -18,7 +18,6 @@ import msgspec
 from aiohttp import web
 
 from coordinator.config import STORE_FENCE, Address, CoordinatorConfig
-from coordinator.leader.ages import epoch_sealed
 from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
 from coordinator.leader.leader import Leader
@@ -26,6 +25,7 @@ from coordinator.ledger import Ledger, parse_result
 from coordinator.outage_detector import OutageDetector
 from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
 from coordinator.runtime.api.app import build_app
+from coordinator.runtime.api.running import LeaderViews
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.database.group import RowGroup
 from coordinator.runtime.database.recovery import recover_if_older
@@ -59,9 +59,7 @@ if TYPE_CHECKING:
 
     from aiohttp.typedefs import Handler
 
-    from coordinator.ledger import EpochRecord
     from coordinator.policy import PolicySettings
-    from coordinator.runtime.api.views import LiveView
     from coordinator.runtime.http.access import AccessCounts
     from protocol.control.embedded import ApiPort
     from protocol.measures import Measures
@@ -77,7 +75,7 @@ _NOWHERE: Final = Path("/nonexistent/cleancut")
 """Placeholder for paths that database mode does not use."""
 
 
-class DatabaseService:
+class DatabaseService(LeaderViews):
     """Implements `coordinator.runtime.api.running.RunningCoordinator`. The constructor opens the store, and blocks.
 
     Args:
@@ -315,16 +313,6 @@ class DatabaseService:
     # --- interface for the API routes ---
 
     @property
-    def leads(self) -> bool:
-        """Whether this coordinator has the lease, and its own entry in the ledger."""
-        return self.driver.leader.leading
-
-    @property
-    def live(self) -> LiveView | None:
-        """The leader's unreplicated state."""
-        return self.driver.leader.live(self.clock.now()) if self.leads else None
-
-    @property
     def leader_id(self) -> str | None:
         """The leader, as far as this coordinator knows."""
         if self.leads:
@@ -337,11 +325,6 @@ class DatabaseService:
         """URL of the leader's API, if another coordinator leads."""
         other = self.group.other_leader
         return None if other is None else other.url or None
-
-    def sealed_for(self, record: EpochRecord) -> int:
-        """Nanoseconds since this epoch was sealed."""
-        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
-        return max(0, self.clock.wall() - record.sealed_at) if known is None else known
 
     def coordinators(self) -> list[Mapping[str, Any]]:
         """List only the leader, or this coordinator if there is none. Followers have no vote."""

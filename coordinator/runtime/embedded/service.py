@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from coordinator.config import STORE_FENCE, Address, CoordinatorConfig
-from coordinator.leader.ages import Ages, epoch_sealed
+from coordinator.leader.ages import Ages
 from coordinator.leader.collector import Pace
 from coordinator.leader.fences import StoreFence
 from coordinator.policy import HISTORY_NS, MILLISECOND_NS, PolicySettings
 from coordinator.runtime.ages_file import AgesFile
+from coordinator.runtime.api.running import LeaderViews
 from coordinator.runtime.disasters.copies import LedgerCopies, copy_of
 from coordinator.runtime.disasters.traces import read_traces
 from coordinator.runtime.embedded import reserve
@@ -44,9 +45,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from coordinator.ledger import EpochRecord, Ledger, Result
-    from coordinator.runtime.api.views import LiveView
-    from coordinator.runtime.driver import Driver
+    from coordinator.ledger import Ledger, Result
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.http.listener import Listener
     from coordinator.runtime.http.plain_posts import PlainPosts
@@ -66,7 +65,7 @@ _SHUTDOWN_SECONDS: Final = 1.0
 """Grace period for open requests."""
 
 
-class FolderService:
+class FolderService(LeaderViews):
     """Implements `coordinator.runtime.api.running.RunningCoordinator`. The constructor reads the folder, and blocks.
 
     Args:
@@ -139,7 +138,7 @@ class FolderService:
             keep_ages=(lambda _: None) if cleaning else ages.write,
             collects=Pace(by_itself=not cleaning),
         )
-        self.driver: Driver = self.coordinator
+        self.driver = self.coordinator
         self.driver.defers_restores = cleaning
         self.clock = self.coordinator.clock
         self.changes = self.coordinator.changes
@@ -232,24 +231,9 @@ class FolderService:
     # --- interface for the API routes ---
 
     @property
-    def leads(self) -> bool:
-        """Whether this is the running program's coordinator."""
-        return self.driver.leader.leading
-
-    @property
-    def live(self) -> LiveView | None:
-        """The leader's unreplicated state."""
-        return self.driver.leader.live(self.clock.now()) if self.leads else None
-
-    @property
     def leader_id(self) -> str | None:
         """This coordinator's id; None while the program is stopped."""
         return COORDINATOR_ID if self.leads else None
-
-    def sealed_for(self, record: EpochRecord) -> int:
-        """Nanoseconds since this epoch was sealed."""
-        known = self.driver.leader.ages.of(epoch_sealed(record.epoch), self.clock.now())
-        return max(0, self.clock.wall() - record.sealed_at) if known is None else known
 
     def coordinators(self) -> list[Mapping[str, Any]]:
         """List the single embedded coordinator."""

@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.epochs.stored import StoredEpoch, read_outline
+from protocol.epochs.stored import StoredEpoch
 from protocol.errors import ConfigError, ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import MIB
 from protocol.offline.agent_scan import read_chunks, sorted_records
-from protocol.offline.agent_search import epoch_gone
+from protocol.offline.agent_search import retained_epoch
 from protocol.offline.erased_agents import ErasedAgents
 from protocol.offline.reader import EpochReader
-from protocol.offline.retained_epochs import is_removed
 from protocol.offline.totals.amounts import Amount, plus
 from protocol.offline.totals.movements import Work
 from protocol.offline.totals.shares import SavedState, Share, Wanted, chunks_of, share_of, work_in_flight
@@ -94,16 +93,8 @@ def read_shares(store: ObjectStore, epoch: int, query: SharesQuery, *, sealed: s
         Refused: ``epoch-gone``.
         StoreError: The store has failed, or the list of agents or a channel is damaged.
     """
-    try:
-        page = _page(store, StoredEpoch(store, read_outline(store, epoch, expected=sealed), sleepers=False), query)
-    except ObjectMissing, ObjectCorrupt:
-        if is_removed(store, epoch):
-            raise epoch_gone(epoch) from None
-        raise
-    # The collector deletes the manifest first. After that, agents look damaged and erased ones are not listed as such.
-    if is_removed(store, epoch):
-        raise epoch_gone(epoch)
-    return page
+    with retained_epoch(store, epoch, sealed) as stored:
+        return _page(store, stored, query)
 
 
 def _page(store: ObjectStore, epoch: StoredEpoch, query: SharesQuery) -> SharesPage:
