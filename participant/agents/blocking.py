@@ -7,7 +7,19 @@ from contextlib import AbstractContextManager
 from datetime import datetime, timedelta, tzinfo
 from random import Random  # noqa: TID251 - the turn's own
 from threading import Lock  # noqa: TID251 - it is made for threads
-from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Literal,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 from uuid import UUID  # noqa: TID251 - only the type
 
 from participant.agents.failures.misuse import WorkflowHints
@@ -39,6 +51,13 @@ class SendOptions(TypedDict, total=False):
     labels: Mapping[str, str] | None
     headers: Mapping[str, str] | None
     intent: object
+
+
+class CallOptions(TypedDict, total=False):
+    """The keywords of `Context.call`, except for the type of the answer."""
+
+    timeout: float | str | timedelta | None
+    diverged: Literal["refuse", "replay", "anew"]
 
 
 class NamedSink(Protocol):

@@ -24,7 +24,7 @@ from uuid import UUID  # noqa: TID251 - made of the turn
 import msgspec
 from blake3 import blake3
 
-from participant.agents.blocking import BlockingContext, SendOptions
+from participant.agents.blocking import BlockingContext, CallOptions, SendOptions
 from participant.agents.failures import doubtful_outputs
 from participant.agents.failures.misuse import WorkflowHints
 from participant.agents.failures.policies import Retry
@@ -678,55 +678,22 @@ class Context(WorkflowHints):
         return cast("Coroutine[Any, Any, None]", steps.step(self, calls, call))
 
     @overload
+    def call(self, target: str, message: Request[T], **options: Unpack[CallOptions]) -> Coroutine[Any, Any, T]: ...
+    @overload
     def call(
-        self,
-        target: str,
-        message: Request[T],
-        *,
-        timeout: float | str | timedelta | None = None,
-        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
+        self, target: str, message: object, *, answer: type[T], **options: Unpack[CallOptions]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
-        self,
-        target: str,
-        message: object,
-        *,
-        answer: type[T],
-        timeout: float | str | timedelta | None = None,
-        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
-    ) -> Coroutine[Any, Any, T]: ...
-    @overload
-    def call(
-        self,
-        target: str,
-        message: object,
-        *,
-        answer: object = None,
-        timeout: float | str | timedelta | None = None,
-        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
+        self, target: str, message: object, *, answer: object = None, **options: Unpack[CallOptions]
     ) -> Coroutine[Any, Any, Any]: ...
     @overload
     def call(
-        self,
-        handler: AsyncHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        timeout: float | str | timedelta | None = None,
-        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
+        self, handler: AsyncHandler[M, T], name: str, message: M, /, **options: Unpack[CallOptions]
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
-        self,
-        handler: PlainHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        timeout: float | str | timedelta | None = None,
-        diverged: Literal["refuse", "replay", "anew"] = REFUSE,
+        self, handler: PlainHandler[M, T], name: str, message: M, /, **options: Unpack[CallOptions]
     ) -> Coroutine[Any, Any, T]: ...
     @_from_anywhere
     def call(

@@ -32,6 +32,13 @@ class InputOptions(TypedDict, total=False):
     labels: Mapping[str, str] | None
 
 
+class StreamOptions(InputOptions, total=False):
+    """The keywords of ``stream``, except for the type of the answer."""
+
+    item: object
+    after: str
+
+
 class Backend(Protocol):
     """Methods without a docstring are those of `Client`. It always passes all `InputOptions`."""
 

@@ -21,7 +21,7 @@ from participant.agents.agent import Agent
 from participant.agents.mailbox.cancelling import WhenBusy
 from participant.agents.messaging.requests import Request
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
-from participant.clients.backend import InputOptions
+from participant.clients.backend import InputOptions, StreamOptions
 from participant.clients.client import Client
 from participant.clients.found_agents import BlockingFoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
@@ -336,49 +336,19 @@ class BlockingClient:
 
     @overload
     def stream(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: type[T],
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, agent: str, message: object, *, answer: type[T], **options: Unpack[StreamOptions]
     ) -> BlockingStream[T]: ...
     @overload
     def stream(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: object = None,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, agent: str, message: object, *, answer: object = None, **options: Unpack[StreamOptions]
     ) -> BlockingStream[Any]: ...
     @overload
     def stream(
-        self,
-        handler: AsyncHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, handler: AsyncHandler[M, T], name: str, message: M, /, **options: Unpack[StreamOptions]
     ) -> BlockingStream[T]: ...
     @overload
     def stream(
-        self,
-        handler: PlainHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, handler: PlainHandler[M, T], name: str, message: M, /, **options: Unpack[StreamOptions]
     ) -> BlockingStream[T]: ...
     def stream(
         self,

@@ -24,7 +24,7 @@ from participant.agents.messaging.requests import Request
 from participant.agents.messaging.typed import AsyncHandler, M, PlainHandler, T, Target, addressed
 from participant.agents.scheduling.schedules import duration_ns
 from participant.agents.steps.rules import nanoseconds
-from participant.clients.backend import Backend, InputOptions
+from participant.clients.backend import Backend, InputOptions, StreamOptions
 from participant.clients.found_agents import FoundAgents
 from participant.clients.workflow_handle import WorkflowHandle
 from participant.clients.workflow_start import has_same_arguments, start_run
@@ -225,49 +225,19 @@ class Client(UndoMethods):
 
     @overload
     def stream(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: type[T],
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, agent: str, message: object, *, answer: type[T], **options: Unpack[StreamOptions]
     ) -> Stream[T]: ...
     @overload
     def stream(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: object = None,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, agent: str, message: object, *, answer: object = None, **options: Unpack[StreamOptions]
     ) -> Stream[Any]: ...
     @overload
     def stream(
-        self,
-        handler: AsyncHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, handler: AsyncHandler[M, T], name: str, message: M, /, **options: Unpack[StreamOptions]
     ) -> Stream[T]: ...
     @overload
     def stream(
-        self,
-        handler: PlainHandler[M, T],
-        name: str,
-        message: M,
-        /,
-        *,
-        item: object = None,
-        after: str = "",
-        **options: Unpack[InputOptions],
+        self, handler: PlainHandler[M, T], name: str, message: M, /, **options: Unpack[StreamOptions]
     ) -> Stream[T]: ...
     def stream(
         self,

@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import fields
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, Unpack, overload
 
 from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Retrying
@@ -81,6 +81,7 @@ from protocol.task_selection import TaskSelection
 if TYPE_CHECKING:
     from types import TracebackType
 
+    from participant.clients.backend import InputOptions
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
     from protocol.control.messages import Consult, Consulted, Waiter
@@ -501,42 +502,12 @@ class Participant(Lifecycle, UndoMethods):
             return await caller.take(agent, message, token, when_busy, call=call, headers=all_headers)
 
     @overload
-    async def call(
-        self,
-        agent: str,
-        message: Request[T],
-        *,
-        token: str = "",
-        timeout: float | None = 60,
-        when_busy: WhenBusy = "wait",
-        headers: Mapping[str, str] | None = None,
-        labels: Mapping[str, str] | None = None,
-    ) -> T: ...
+    async def call(self, agent: str, message: Request[T], **options: Unpack[InputOptions]) -> T: ...
+    @overload
+    async def call(self, agent: str, message: object, *, answer: type[T], **options: Unpack[InputOptions]) -> T: ...
     @overload
     async def call(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: type[T],
-        token: str = "",
-        timeout: float | None = 60,
-        when_busy: WhenBusy = "wait",
-        headers: Mapping[str, str] | None = None,
-        labels: Mapping[str, str] | None = None,
-    ) -> T: ...
-    @overload
-    async def call(
-        self,
-        agent: str,
-        message: object,
-        *,
-        answer: object = None,
-        token: str = "",
-        timeout: float | None = 60,
-        when_busy: WhenBusy = "wait",
-        headers: Mapping[str, str] | None = None,
-        labels: Mapping[str, str] | None = None,
+        self, agent: str, message: object, *, answer: object = None, **options: Unpack[InputOptions]
     ) -> Any: ...  # noqa: ANN401 - the handler's own type
     @on_own_loop
     @retry_after_restart
