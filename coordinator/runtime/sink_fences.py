@@ -21,6 +21,7 @@ import os
 import sqlite3
 import urllib.error
 import urllib.request
+from contextlib import closing
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
@@ -29,7 +30,6 @@ from protocol.ids import check_name
 from protocol.outputs.sql_fence import FenceTable
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Callable
 
     from coordinator.leader.fences import Fence
@@ -53,8 +53,7 @@ class SqliteFence:
         try:
             if not os.path.isdir(folder):
                 raise Unreachable(f"fence of sink {self._sink}: there is no folder {folder}")
-            connection = sqlite3.connect(self._path, timeout=SECONDS)
-            try:
+            with closing(sqlite3.connect(self._path, timeout=SECONDS)) as connection:
                 # The journal mode is the owner's choice. EXTRA also syncs the deletion of a rollback journal.
                 connection.execute("PRAGMA synchronous = EXTRA")
                 connection.execute("PRAGMA fullfsync = ON")
@@ -64,8 +63,6 @@ class SqliteFence:
                 connection.commit()
                 self._table.raise_fence(cursor, self._sink, incarnation, self._identity())
                 connection.commit()
-            finally:
-                connection.close()
         except sqlite3.Error as error:
             hint = "; does a stopped process hold its lock?" if "locked" in str(error) else ""
             raise Unreachable(f"fence of sink {self._sink} at {self._path}: {error}{hint}") from error
@@ -74,12 +71,11 @@ class SqliteFence:
 class HttpFence:
     """A service that takes ``PUT {"incarnation": k, "epoch": e}``."""
 
-    def __init__(self, name: str, url: str, identity: Callable[[], str], *, tls: ssl.SSLContext | None = None) -> None:
+    def __init__(self, name: str, url: str, identity: Callable[[], str]) -> None:
         self._identity = identity
         self._name = name
         """The URL for error messages, without its password."""
         self._url = url
-        self._tls = tls
 
     def raise_to(self, incarnation: int, epoch: int) -> None:
         body = json.dumps({"incarnation": incarnation, "epoch": epoch, "cluster": self._identity()}).encode()
@@ -87,9 +83,7 @@ class HttpFence:
             self._url, data=body, method="PUT", headers={"Content-Type": "application/json"}
         )
         try:
-            opener = urllib.request.build_opener(
-                urllib.request.ProxyHandler({}), _NoRedirect(), urllib.request.HTTPSHandler(context=self._tls)
-            )
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirect())
             with opener.open(request, timeout=SECONDS) as answer:
                 answer.read(64)
         except (OSError, ValueError) as error:
@@ -105,21 +99,20 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         """Follow no redirect."""
 
 
-def open_fence(name: str, place: str, *, identity: Callable[[], str] = str, tls: ssl.SSLContext | None = None) -> Fence:
+def open_fence(name: str, place: str, *, identity: Callable[[], str] = str) -> Fence:
     """A fence by its setting.
 
     Args:
         name: Of the fence, and of the sink if `place` does not name one.
         place: One of the three forms.
         identity: Gives the cluster's identity. Other clusters that write to the place have fences of their own.
-        tls: Checks the certificate of an HTTPS service; None uses the system trust store.
 
     Raises:
         ConfigError: Not one of the three forms.
     """
     parts = urlsplit(place)
     if parts.scheme in {"http", "https"} and parts.hostname:
-        return HttpFence(name, place, identity, tls=tls)
+        return HttpFence(name, place, identity)
     if parts.scheme not in {"file", "sqlite"} or parts.netloc or not parts.path.startswith("/"):
         raise ConfigError(f"fences.{name}", f"{place!a} is not file:/path#sink, sqlite:/path#sink or https://host/path")
     path = parts.path + (_INDEX_SUFFIX if parts.scheme == "file" else "")

@@ -91,16 +91,13 @@ def reading(function: Callable[..., Any], *, waits: bool, blocking: bool) -> Cal
         reader = f"{type(agent).__name__}.{function.__name__}"
         state = CommittedState(reader)
         context = ReadContext(reader, agent.id, request)
-        before = TURN_CONTEXT.set(context)
-        try:
+        with TURN_CONTEXT.set(context):
             proxy = _create_proxy(agent, state, lasting=waits or blocking)
             if agent.__cleancut_captures__:
                 # An agent that has not started may have nothing to capture yet.
                 with suppress(AttributeError):
                     state.watch_opaque(agent._cc_cells["capture"], proxy.capture)  # noqa: SLF001 - ours
             yield proxy, context
-        finally:
-            TURN_CONTEXT.reset(before)
         state.check_unchanged()
 
     @wraps(function, updated=())

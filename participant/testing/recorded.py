@@ -11,6 +11,7 @@ import asyncio
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
@@ -105,11 +106,8 @@ def _in_redis(url: str, cluster: str, identity: str) -> Ledger:
 
     def ask(question: Callable[[RedisEffects], Awaitable[T]]) -> T:
         async def asked() -> T:
-            ledger = made()
-            try:
+            async with aclosing(made()) as ledger:
                 return await question(ledger)
-            finally:
-                await ledger.aclose()
 
         # The caller's event loop may be a simulated one, which has no sockets.
         with ThreadPoolExecutor(1) as thread:

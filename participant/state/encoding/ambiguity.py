@@ -63,11 +63,8 @@ def read_by(context: object) -> Iterator[None]:
 
     Those releases have recorded answers and posted messages without a name, and the turn has acted on that member.
     """
-    token = _READER.set(context)
-    try:
+    with _READER.set(context):
         yield
-    finally:
-        _READER.reset(token)
 
 
 def refuse_ambiguous(names: list[str]) -> None:

@@ -37,11 +37,8 @@ class UntypedEnum(Unsavable):
 @contextmanager
 def refusing_enums() -> Iterator[None]:
     """Enable `check_enums` for everything that this block encodes."""
-    previous = _REFUSES.set(True)
-    try:
+    with _REFUSES.set(True):
         yield
-    finally:
-        _REFUSES.reset(previous)
 
 
 def check_enums(value: object, info: shape.Type, converted: list[Difference], agent: str, described: Describe) -> None:
