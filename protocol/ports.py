@@ -8,10 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from enum import Enum
-from typing import Protocol, TypeVar, runtime_checkable
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
+from typing import Protocol, runtime_checkable
 
 
 class PutResult(Enum):
@@ -73,7 +70,7 @@ class RemoteAccess(Protocol):
     Other stores are read sequentially: a local folder gains nothing from threads, and a simulation must not use any.
     """
 
-    def map_parallel(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    def map_parallel[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
         """Map `work` over the items in parallel, in order. On error, start no more and raise the earliest item's."""
         ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from cleancut.streams.credentials import Redactor
 from cleancut.streams.kafka_records import OutputRecord
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from cleancut.streams.kafka_plain_writer import PlainKafkaWriter
     from cleancut.streams.kafka_writer import KafkaWriter
 
-T = TypeVar("T")
 _Writer: TypeAlias = "KafkaWriter | PlainKafkaWriter"
 
 _WITHOUT_TRANSACTIONS: Final = 'If these transactions cannot work on this broker, pass delivery="at-least-once"'
@@ -166,7 +165,7 @@ class KafkaSink:
         header_list = None if headers is None else _header_list(headers)
         return OutputRecord(output, _bytes_or_none(key), _bytes_or_none(value), header_list)
 
-    async def _run(self, writer: FencingToken, work: Callable[[_Writer], T]) -> T:
+    async def _run[T](self, writer: FencingToken, work: Callable[[_Writer], T]) -> T:
         check_fence(writer, incarnation=self._fence, session=0, where=f"sink {self.name}")
         try:
             return await self._thread.run(lambda: work(self._connection_for(writer.cluster)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from confluent_kafka import (
     IsolationLevel,
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from concurrent.futures import Future
 
-T = TypeVar("T")
 
 _EARLIEST: Final = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: Final = OffsetSpec.latest()  # type: ignore[no-untyped-call]
@@ -107,14 +106,14 @@ class KafkaTopic:
             return f"topic {self.name}: {error}"
         return f"topic {self.name}: {_EXPLANATIONS.get(error.args[0].name()) or self._settings.explain(error)}"
 
-    async def _result(self, future: Future[T]) -> T:
+    async def _result[T](self, future: Future[T]) -> T:
         await self._wait([future])
         try:
             return future.result()
         except KafkaException as error:
             raise ConnectionError(self.explain(error)) from None
 
-    async def _wait(self, futures: Iterable[Future[T]]) -> None:
+    async def _wait[T](self, futures: Iterable[Future[T]]) -> None:
         results = await asyncio.gather(*map(asyncio.wrap_future, futures), return_exceptions=True)
         if any(isinstance(result, Exception) for result in results):
             self._has_failed = True

@@ -17,7 +17,7 @@ import json
 import logging
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, assert_never
+from typing import TYPE_CHECKING, Any, Final, Protocol, assert_never
 
 from msgspec.structs import replace
 
@@ -113,7 +113,6 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.driver")
-T = TypeVar("T")
 
 SUBMIT_SECONDS_MAX: Final = 5.0
 """Timeout for one proposal. If the outcome is unknown, the machine retries with the same command id."""
@@ -597,7 +596,7 @@ class Driver:
         fp_store("tombstone.after_put", key)
         return taken
 
-    async def in_thread(
+    async def in_thread[T](
         self,
         work: Callable[[], T],
         seconds: float | None = None,
@@ -626,7 +625,7 @@ class Driver:
         finally:
             submitted.cancel()  # Has an effect only on work that has not begun.
 
-    def _thread_free(self, future: asyncio.Future[T]) -> None:
+    def _thread_free[T](self, future: asyncio.Future[T]) -> None:
         self.store_threads_busy -= 1
         if not future.cancelled():
             future.exception()  # Avoid asyncio's "never retrieved" warning after a timeout.

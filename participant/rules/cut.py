@@ -18,7 +18,7 @@ from enum import Enum
 from functools import cache, partial
 from numbers import Number
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.messaging.message_types import RESERVED_PREFIX, named
 from participant.agents.messaging.messages import MessageRegistry
@@ -47,7 +47,6 @@ _AGENTS_AT_ONCE: Final = 256
 """Number of agents whose chunks are prefetched concurrently from a remote store."""
 
 _CALLS_NAMED_MAX: Final = 3
-_View = TypeVar("_View", bound="EpochView")
 
 _IMMUTABLE_TYPES: Final = (type(None), str, bytes, Number, date, timedelta, Enum, type, ModuleType)
 
@@ -101,7 +100,7 @@ class Caveats:
         self.summed_cut: EpochView | None = None
         """Set by a sum over messages that has no `Quantity`, and so ignores what open turns have done."""
 
-    def watch(self, cut: _View) -> _View:
+    def watch[View: EpochView](self, cut: View) -> View:
         """Return a view of `cut` whose totals report here."""
         view = copy(cut)
         view._caveats = self

@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import fields
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Never, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Self, Unpack, overload
 
 from participant.agents.agent import Agent
 from participant.agents.failures.policies import DeadLettered, Retrying
@@ -85,8 +85,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
     from protocol.control.messages import Consult, Consulted, Waiter
-
-T = TypeVar("T")
 
 
 class Participant(Lifecycle, UndoMethods):
@@ -502,9 +500,9 @@ class Participant(Lifecycle, UndoMethods):
             return await caller.take(agent, message, token, when_busy, call=call, headers=all_headers)
 
     @overload
-    async def call(self, agent: str, message: Request[T], **options: Unpack[InputOptions]) -> T: ...
+    async def call[T](self, agent: str, message: Request[T], **options: Unpack[InputOptions]) -> T: ...
     @overload
-    async def call(self, agent: str, message: object, *, answer: type[T], **options: Unpack[InputOptions]) -> T: ...
+    async def call[T](self, agent: str, message: object, *, answer: type[T], **options: Unpack[InputOptions]) -> T: ...
     @overload
     async def call(
         self, agent: str, message: object, *, answer: object = None, **options: Unpack[InputOptions]

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-_T = TypeVar("_T")
 
 
 class OwnThread:
@@ -20,7 +18,7 @@ class OwnThread:
         self._pool: ThreadPoolExecutor | None = None
         self._closed: ThreadPoolExecutor | None = None
 
-    async def run(self, work: Callable[[], _T]) -> _T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Run `work` in the thread. If the caller is cancelled, `work` still finishes before the next call starts."""
         if self._pool is None:
             # Participants may share a sink. If one has closed it, the old thread may still have a call of another.

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 import msgspec
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from participant.state.fields import AgentState
     from participant.state.history import Cell
 
-T = TypeVar("T")
 
 STEP_WATCH: Final[ContextVar[StepWatch | None]] = ContextVar("cleancut step watch", default=None)
 """The watcher of the step that started the running code."""
@@ -193,7 +192,7 @@ class ArgumentWatch:
             self._watches[name].renewed()
         return changed
 
-    async def around(
+    async def around[T](
         self, call: Callable[[], Awaitable[T]], state: AgentState, handler: HandlerActivity, *, is_large: bool
     ) -> T:
         """Run the step's function. Each check reads all watched arguments, so only a few steps are watched at once."""
@@ -293,7 +292,7 @@ class StepWatch:
             )
         _warn(self.name, self._state, cell.name, cell.spec)
 
-    async def around(self, call: Callable[[], Awaitable[T]], arguments: Iterable[object]) -> T:
+    async def around[T](self, call: Callable[[], Awaitable[T]], arguments: Iterable[object]) -> T:
         """Run the step's function with this watcher active."""
         reset_token = STEP_WATCH.set(self)
         try:

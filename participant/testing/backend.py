@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from participant.clients.local_backend import InProcessBackend
 from protocol.errors import Refused, UnknownAgent
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from protocol.control.tasks import BulkResult, TaskAction
     from protocol.task_selection import TaskSelection
 
-T = TypeVar("T")
-
 
 class _Cluster(Protocol):
     """What the backend uses of `participant.testing.cluster.Cluster`, which imports this module."""
@@ -36,8 +34,8 @@ class _Cluster(Protocol):
     def participant_of(self, agent: str) -> Participant: ...
     def task(self, token: str) -> TaskHandle: ...
     async def wait_quiet(self, *, timers: bool, timeout: float) -> int: ...
-    async def _while_time_passes(self, work: Awaitable[T]) -> T: ...
-    async def _answered(self, agent: str, timeout: float | None, call: Awaitable[T]) -> T: ...
+    async def _while_time_passes[T](self, work: Awaitable[T]) -> T: ...
+    async def _answered[T](self, agent: str, timeout: float | None, call: Awaitable[T]) -> T: ...
 
 
 class ClusterBackend(InProcessBackend):

@@ -33,7 +33,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from os import PathLike
 from time import monotonic_ns
-from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
 from participant.agents.agent import Agent
 from participant.agents.calls.errors import CallTimeout
@@ -103,9 +103,6 @@ _PATIENCE_NS: Final = 2_000_000_000
 _TRAVEL_STEPS_MAX: Final = 100_000
 _TASK_SECONDS: Final = 3_600
 _TASK_POLL_SECONDS: Final = 0.05
-
-
-_T = TypeVar("_T")
 
 
 def _driver(participant: Participant) -> Driver:
@@ -448,7 +445,7 @@ class Cluster(UndoMethods):
         stream = self.participant_of(agent).stream(agent, message, **settings)
         return stream.around(lambda start: self._answered(agent, timeout, start()))
 
-    async def _answered(self, agent: str, timeout: float | None, call: Awaitable[_T]) -> _T:
+    async def _answered[T](self, agent: str, timeout: float | None, call: Awaitable[T]) -> T:
         """Await a call, advancing the clock. Skips to the next timer when only time can make progress."""
         began = self.clock.now()
         end = None if timeout is None or timeout == math.inf else began + round(timeout * NS_PER_SECOND)
@@ -667,7 +664,7 @@ class Cluster(UndoMethods):
         self.coordinator.overrule(rule)
         await self.idle()
 
-    async def _while_time_passes(self, work: Awaitable[_T]) -> _T:
+    async def _while_time_passes[T](self, work: Awaitable[T]) -> T:
         outcome = await self._waits().wait(work, lambda polled_at: self.clock.move_to(polled_at + _STEP_NS))
         return outcome.result()
 

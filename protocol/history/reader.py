@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from protocol.epochs.digests import HISTORY_PREFIX
 from protocol.errors import ObjectCorrupt, ObjectMissing
@@ -25,8 +25,6 @@ _TaskBlock = tuple[Segment, int, dict[str, Tally | None]]
 _READ_BATCH: Final = 32
 """Number of segments or blocks read in parallel before checking whether there are enough results."""
 _ATTEMPTS: Final = 5
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
 
 Listing = Callable[[ObjectStore, str], Iterable[tuple[str, int]]]
 """`protocol.storage.listing.list_sizes`."""
@@ -151,7 +149,7 @@ class HistoryReader:
         counts = self._retried(lambda: self._read_parallel(lambda listed: [self._open(listed).edges], self._list()[0]))
         return sum(counts, Edges())
 
-    def _retried(self, read: Callable[[], _T]) -> _T:
+    def _retried[T](self, read: Callable[[], T]) -> T:
         """Retry when compaction deletes a segment during the read. The next listing contains its replacement."""
         for _ in range(_ATTEMPTS - 1):
             try:
@@ -173,14 +171,14 @@ class HistoryReader:
         segment = self._open(listed)
         return [turn for block in range(len(segment.spans)) for turn in segment.turns(block)]
 
-    def _guarded(self, read: Callable[[_Item], list[_T]], item: _Item) -> list[_T]:
+    def _guarded[Item, T](self, read: Callable[[Item], list[T]], item: Item) -> list[T]:
         try:
             return read(item)
         except ObjectCorrupt as error:
             self.damaged[error.key] = error.reason
             return []
 
-    def _read_parallel(self, read: Callable[[_Item], list[_T]], items: Iterable[_Item]) -> list[_T]:
+    def _read_parallel[Item, T](self, read: Callable[[Item], list[T]], items: Iterable[Item]) -> list[T]:
         return [
             result for results in map_parallel(self._store, partial(self._guarded, read), items) for result in results
         ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from heapq import nsmallest
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from protocol.epochs.manifest import AgentSnapshot, FieldRef, Manifest
     from protocol.offline.reader import AgentState
     from protocol.ports import ObjectStore
-
-T = TypeVar("T")
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,7 +58,7 @@ class Pager:
         wanted_keys = len(value) if self._page.limit is None else self._page.offset + self._page.limit + 1
         return {key: value[key] for key in self.part(nsmallest(wanted_keys, value, key=None if numbers else str))}
 
-    def part(self, entries: list[T]) -> list[T]:
+    def part[T](self, entries: list[T]) -> list[T]:
         """The page's part of a list."""
         end = len(entries) if self._page.limit is None else self._page.offset + self._page.limit
         self.more |= end < len(entries)

@@ -8,7 +8,7 @@ user's classes (`protocol.epochs.contents`).
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from protocol.offline.findings import Findings
     from protocol.ports import ObjectStore
 
-_T = TypeVar("_T")
 
 VERIFIED_CHUNKS_MAX: Final = 1_000_000
 """Size of the cache of verified chunks. Consecutive epochs share most chunks."""
@@ -299,7 +298,7 @@ class _SnapshotCheck:
         readable = [part for part in parts if part is not None]
         return b"".join(readable) if len(readable) == len(parts) else None
 
-    def _decoded(self, decode: Callable[[], _T], channel: str = "") -> _T | None:
+    def _decoded[T](self, decode: Callable[[], T], channel: str = "") -> T | None:
         return self._findings.attempt(decode, participant=self._participant, channel=channel)
 
     def _compare(self, place: str, expected: int, found: int, channel: str = "") -> None:

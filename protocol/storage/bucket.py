@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge
 from protocol.ids import ClusterName
@@ -23,7 +23,6 @@ from protocol.storage.bucket_client import BucketClient, Client, RequestFailed
 from protocol.storage.names import SEGMENT, check_key, check_prefix
 from protocol.storage.remote_reads import RemoteReads
 
-T = TypeVar("T")
 _NO_OBJECT: Final = frozenset({"NoSuchKey", "BlobNotFound"})
 _PAGE_KEYS: Final = 1000
 
@@ -156,7 +155,7 @@ class BucketStore:
         # If a second try succeeded, the caller would not learn that the first one may still arrive.
         self._client.retrying(lambda: self._client.once(operation, key, request, sends=sends), unanswered=False)
 
-    def _read(self, key: str, request: Callable[[Client], T]) -> T:
+    def _read[T](self, key: str, request: Callable[[Client], T]) -> T:
         try:
             return self._client.retrying(lambda: self._client.once("get", key, request))
         except RequestFailed as failure:

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from protocol.limits import BUCKET_READS_MAX, KIB, MIB, READ_THREADS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 INDEXES_BYTES_MAX: Final = 16 * MIB
 """The indexes of 340,000 chunks."""
@@ -28,13 +26,13 @@ class RemoteReads:
         self._bytes = 0
         self._lock = threading.RLock()
 
-    def map_parallel(self, work: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    def map_parallel[Item, Result](self, work: Callable[[Item], Result], items: Iterable[Item]) -> list[Result]:
         """See `RemoteAccess`.
 
         The calling thread also takes items, so nested calls cannot deadlock waiting for a thread.
         """
         waiting = deque(enumerate(items))
-        results: dict[int, _Result] = {}
+        results: dict[int, Result] = {}
         errors: dict[int, Exception] = {}
 
         def take_items() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.offline.agent_search import AgentQuery, FoundPage
 
-T = TypeVar("T")
 
 _SECONDS_MAX: Final = 120.0
 """For an epoch to commit, and again for reading a page."""
@@ -153,7 +152,7 @@ class AgentSearch:
             self._open -= 1
         return json_answer(msgspec.to_builtins(page))
 
-    async def _in_thread(self, read: Callable[[], T]) -> T:
+    async def _in_thread[T](self, read: Callable[[], T]) -> T:
         driver = self._service.driver
         async with self._reading:
             return await driver.in_thread(read, _SECONDS_MAX, threads=driver.search_thread)

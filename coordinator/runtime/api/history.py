@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import threading
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -41,7 +41,6 @@ READ_SECONDS_MAX: Final = 20.0
 _TIMERS_SECONDS: Final = 3.0
 """The first census of a large program takes longer. It continues, and later requests use its cache."""
 _TURN_ON: Final = "`cleancut policy set --keep-history 30d` turns it on"
-_T = TypeVar("_T")
 
 
 class HistoryRoutes:
@@ -266,7 +265,7 @@ class HistoryRoutes:
         answers, silent = await self._asking.ask_all(query)
         return answers + [result for result in silent if any(result.participant == record.id for record in known)]
 
-    async def _read(self, query: ReadRecords, find: Callable[[Lookup], _T]) -> _T:
+    async def _read[T](self, query: ReadRecords, find: Callable[[Lookup], T]) -> T:
         from protocol.offline.history import Lookup, Unanswered
         from protocol.storage.listing import list_sizes
 
@@ -291,7 +290,7 @@ class HistoryRoutes:
                 Unanswered("the leader", "none answers, so open turns and the newest ones may be missing")
             )
 
-        def read() -> _T:
+        def read() -> T:
             for answer in answers:
                 lookup.take(answer.document or {})
             if local is not None and ((name := query.agent or query.origin) or query.tasks):

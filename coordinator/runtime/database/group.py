@@ -11,7 +11,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from coordinator.election import Election
 from coordinator.ledger import Ledger
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from coordinator.runtime.participants.probes import ProbeResult
 
 log = logging.getLogger("cleancut.service")
-T = TypeVar("T")
 
 _DOUBTFUL_BEATS: Final = 3
 """After this many heartbeat intervals without an answer, the database may be lost."""
@@ -155,7 +154,7 @@ class RowGroup:
         """Return once the replica has everything that is committed now. Raises `Unreachable`."""
         await self._wait_for_round(self._barriers, None, timeout)
 
-    async def _wait_for_round(self, waiting: dict[asyncio.Future[bool], T], payload: T, seconds: float) -> None:
+    async def _wait_for_round[T](self, waiting: dict[asyncio.Future[bool], T], payload: T, seconds: float) -> None:
         done: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiting[done] = payload
         self._wake.set()
@@ -338,7 +337,7 @@ class RowGroup:
     def _notify_leadership(self) -> None:
         self._leadership(self.leads, self.election.head.term)
 
-    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _in_thread[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Run a statement. A link that drops its packets raises no error for a long time, so silence is reported."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle

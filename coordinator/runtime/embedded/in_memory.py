@@ -10,7 +10,7 @@ import asyncio
 import concurrent.futures
 import itertools
 import math
-from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from protocol.ports import ObjectStore
     from protocol.restore.forks import Fork
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _POLICY: Final = PolicySettings(kind="manual", pause_ns=0, max_concurrent=CONCURRENT_EPOCHS_MAX, recovery="manual")
 
@@ -372,7 +370,7 @@ class _GivenAges(Ages):
 class _Inline(concurrent.futures.Executor):
     """Does work at once, in the caller's thread."""
 
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
+    def submit[**P, T](self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
         try:
             future.set_result(fn(*args, **kwargs))

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
     from concurrent.futures import Future
-
-T = TypeVar("T")
 
 
 class LoopThread:
@@ -25,7 +23,7 @@ class LoopThread:
         with asyncio.Runner(loop_factory=lambda: self.loop):
             self.loop.run_forever()
 
-    def submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Run this on the loop. From any other thread."""
         return asyncio.run_coroutine_threadsafe(work, self.loop)
 

@@ -39,7 +39,7 @@ import threading
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_Result = TypeVar("_Result")
 
 IDLE_TICK_SECONDS: Final = 0.01
 """Between two ticks while nothing happens. It is the precision of elections and heartbeats."""
@@ -201,14 +200,14 @@ class RaftGroup:
         """
         await self._propose(BARRIER, timeout)
 
-    async def read(self, function: Callable[[], _Result]) -> _Result:
+    async def read[Result](self, function: Callable[[], Result]) -> Result:
         """Call a short function in the Raft thread between two commands, and return what it returns.
 
         Raises:
             Refused: The group is stopped. Whatever `function` raises.
         """
         core = self._running_core()
-        future: asyncio.Future[_Result] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
 
         def call() -> None:
             try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 import msgspec
 
@@ -16,7 +16,6 @@ from protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-C = TypeVar("C", bound=type)
 
 _MARK: Final = "__cleancut_message__"
 NAME_LENGTH_MAX: Final = 128
@@ -24,7 +23,7 @@ RESERVED_PREFIX: Final = "cleancut."
 """The name prefix of internal messages."""
 
 
-def message(name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) -> Callable[[C], C]:
+def message[C: type](name: str, *, version: int = 1, renamed_from: Sequence[str] = ()) -> Callable[[C], C]:
     """Give a message class its registered name and version. Without this, it has the class's own name and version 1.
 
     ::

@@ -6,7 +6,7 @@ A *tree* is one saved version of a workspace, named by its digest. No I/O: the `
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
 import msgspec
 
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
     from protocol.undo.report import FileConflict, FileReport
 
 
-T = TypeVar("T")
-
-
 class FileResult(NamedTuple):
     """The tree of each workspace before and after an undo, redo or copy."""
 
@@ -39,7 +36,7 @@ class FileResult(NamedTuple):
 class StepHooks(Protocol):
     """See `participant.runtime.workspaces.steps.StepHooks`."""
 
-    async def wait(self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T: ...
+    async def wait[T](self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T: ...
     async def suspend(self, context: Context, call: StepCall, wait: Callable[[], Awaitable[None]]) -> None: ...
     async def enter(self, context: Context, call: StepCall) -> None: ...
     async def leave(self, context: Context, call: StepCall) -> None: ...
@@ -47,7 +44,7 @@ class StepHooks(Protocol):
     def portable_intent(self, encoded: bytes) -> bytes: ...
     def respell(self, call: Call) -> None: ...
     def claims(self, call: StepCall) -> None: ...
-    async def call(
+    async def call[T](
         self,
         context: Context,
         call: StepCall,

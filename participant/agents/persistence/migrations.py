@@ -37,7 +37,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.state.encoding.schema import encode
 from participant.state.encoding.serializers import unpickle
@@ -54,7 +54,6 @@ if TYPE_CHECKING:
 
     Step: TypeAlias = Callable[..., Any]
 
-F = TypeVar("F", bound="Callable[..., Any]")
 
 _MARK: Final = "__cleancut_migration__"
 
@@ -78,7 +77,7 @@ class SavedField(NamedTuple):
     """A value that fits two classes of a union is refused (`FieldRef.checked`)."""
 
 
-def migration(from_version: int) -> Callable[[F], F]:
+def migration[F: Callable[..., Any]](from_version: int) -> Callable[[F], F]:
     """Mark a static method of an agent's class as the migration from one state version to the next.
 
     Args:

@@ -14,7 +14,7 @@ Rows:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from blake3 import blake3
@@ -53,8 +53,6 @@ if TYPE_CHECKING:
 
     from participant.state.fields import AgentState
     from protocol.undo.orders import Move
-
-T = TypeVar("T")
 
 
 class UndoTarget(msgspec.Struct):
@@ -113,10 +111,10 @@ class UndoStack:
     def _has(self, key: str) -> bool:
         return self._draft[key] is not DELETED if key in self._draft else key in self._cell.data
 
-    def _get(self, key: str, wanted: type[T]) -> T:
+    def _get[T](self, key: str, wanted: type[T]) -> T:
         return msgspec.msgpack.decode(self._draft.get(key) or self._cell.data[key], type=wanted)
 
-    def _pop(self, key: str, wanted: type[T]) -> T:
+    def _pop[T](self, key: str, wanted: type[T]) -> T:
         row = self._get(key, wanted)
         self._draft[key] = DELETED
         return row

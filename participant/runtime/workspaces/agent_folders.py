@@ -10,7 +10,7 @@ import asyncio
 import contextvars
 import logging
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.files")
 
-T = TypeVar("T")
 
 _NO_LINKED_WORKTREE: Final = ("/.git", "!/.git/")
 """A ``.git`` file would lead the git commands of a fork or a trial to the real repository."""
@@ -76,7 +75,7 @@ class AgentFolders:
             self.paths[name] = self.site.folder(self.agent, self.field(name))
         return self.paths[name]
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that is not part of the turn."""
 
         def ended(task: asyncio.Task[T]) -> None:
@@ -90,7 +89,7 @@ class AgentFolders:
         task.add_done_callback(ended)
         return task
 
-    def _submit(self, work: Callable[[], T]) -> asyncio.Task[T]:
+    def _submit[T](self, work: Callable[[], T]) -> asyncio.Task[T]:
         async def run() -> T:
             async with self._lock:
                 if self.site.stopped:
@@ -102,11 +101,11 @@ class AgentFolders:
 
         return self.spawn(run())
 
-    def run(self, work: Callable[[], T]) -> asyncio.Future[T]:
+    def run[T](self, work: Callable[[], T]) -> asyncio.Future[T]:
         """Call a function in a thread, with the store open."""
         return asyncio.shield(self._submit(work))
 
-    def submit_to_all(self, work: Callable[[ChangeTracker], T]) -> asyncio.Task[dict[str, T]]:
+    def submit_to_all[T](self, work: Callable[[ChangeTracker], T]) -> asyncio.Task[dict[str, T]]:
         """Call a function for each workspace, in the background."""
 
         def locked(tracker: ChangeTracker) -> T:
@@ -115,11 +114,11 @@ class AgentFolders:
 
         return self._submit(lambda: {name: locked(tracker) for name, tracker in self.open().items()})
 
-    def for_all(self, work: Callable[[ChangeTracker], T]) -> asyncio.Future[dict[str, T]]:
+    def for_all[T](self, work: Callable[[ChangeTracker], T]) -> asyncio.Future[dict[str, T]]:
         """Call a function for each workspace, and return the results by field."""
         return asyncio.shield(self.submit_to_all(work))
 
-    def with_store(self, work: Callable[[], T]) -> T:
+    def with_store[T](self, work: Callable[[], T]) -> T:
         """Call a function with the store open. Blocks."""
         with self.store.opened():
             generation = self.generation

@@ -14,7 +14,7 @@ import threading
 from contextlib import nullcontext, suppress
 from functools import partial
 from subprocess import CalledProcessError
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 from blake3 import blake3
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.files")
 
-T = TypeVar("T")
 
 _SAVED: Final = "files "
 """Prefix of the annotation on a step's result that lists the workspaces it changed, in brackets."""
@@ -114,7 +113,7 @@ class StepHooks:
 
     # --- waits --------------------------------------------------------------------------------------------------------
 
-    async def wait(self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T:
+    async def wait[T](self, context: Context, of: Position, work: Callable[[], Awaitable[T]]) -> T:
         """Wait for a person, an agent or the time. What changes in the folders meanwhile is an outside edit."""
         if not self.enabled:
             return await work()
@@ -230,7 +229,7 @@ class StepHooks:
         nested = (finished_of(entry).position for entry in run.nested.entries if entry.ended)
         return {_place(call.turn_id, position) for position in (*journal, *run.records.earlier.ranks, *nested)}
 
-    async def call(
+    async def call[T](
         self,
         context: Context,
         call: StepCall,
@@ -411,7 +410,7 @@ class StepHooks:
         call.files = f"{call.files.splitlines()[0]}\n{WROTE}{note}"
         return True
 
-    def _in_thread(self, function: Callable[..., T], /, *arguments: object, **keywords: object) -> T:
+    def _in_thread[T](self, function: Callable[..., T], /, *arguments: object, **keywords: object) -> T:
         ended = threading.Event()
         self._threads.add(ended)
         try:

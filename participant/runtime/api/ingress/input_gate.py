@@ -15,7 +15,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.mailbox.cancelling import CancelTarget, WhenBusy, cancellable_messages, messages_to_cancel
 from participant.agents.messaging.messages import encode_envelope, too_long
@@ -69,8 +69,6 @@ if TYPE_CHECKING:
     from protocol.snapshot.topology import Topology
 
 log = logging.getLogger("cleancut.participant")
-
-_T = TypeVar("_T")
 
 
 class InputGate:
@@ -350,7 +348,7 @@ class InputGate:
             taken.dead_letter = description
         return taken
 
-    async def _logged(self, adding: Awaitable[_T]) -> _T:
+    async def _logged[T](self, adding: Awaitable[T]) -> T:
         self.taking += 1
         try:
             added = await adding

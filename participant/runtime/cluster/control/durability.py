@@ -9,7 +9,7 @@ import asyncio
 import functools
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.runtime.network.connection.client import CONNECT_SECONDS, ControlClient
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.control")
 
-T = TypeVar("T")
 
 AGAIN_SECONDS: Final = 0.1
 """Pause before a coordinator that has just started is asked again."""
@@ -86,7 +85,7 @@ class DurabilityRestart:
         if self._task is not None:
             await asyncio.shield(self._task)
 
-    async def around(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def around[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work`, and run it again if the restart interrupts it."""
         if self._task is None:
             limit = asyncio.timeout(None)

@@ -17,7 +17,7 @@ import asyncio
 import contextvars
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import retry_after_ns
@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from participant.agents.streaming import StepSource
     from participant.runtime.execution.permits.client import PermitClient, Request
 
-T = TypeVar("T")
 
 _CONTENDED_NS: Final = 100_000_000
 """A step that waited this long asks for no spare permit, since there will be none."""
@@ -286,7 +285,7 @@ class Permit:
             )
         return self._wanted.tokens
 
-    async def released_during(self, context: Context, work: Callable[[], Awaitable[T]]) -> T:
+    async def released_during[T](self, context: Context, work: Callable[[], Awaitable[T]]) -> T:
         """Await a call or a question without the permit, and then wait for it again."""
         self._waits_outside += 1
         self._end_request()

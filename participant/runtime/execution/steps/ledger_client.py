@@ -7,7 +7,7 @@ import logging
 import os
 from functools import partial
 from time import time_ns
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from participant.agents.failures.policies import Backoff
 from participant.agents.replay.history import encode
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.steps")
 
-T = TypeVar("T")
 
 _RETRY_BACKOFF: Final = Backoff(first=0.05, factor=2.0, maximum=2.0)
 _CLAIM_ID_BYTES: Final = 8
@@ -85,7 +84,7 @@ class LedgerClient:
         self._opened: FencingToken | None = None
         self._opening = asyncio.Lock()
 
-    async def ask(self, operation: Callable[[], Coroutine[Any, Any, T]], *, at_once: bool = False) -> T:
+    async def ask[T](self, operation: Callable[[], Coroutine[Any, Any, T]], *, at_once: bool = False) -> T:
         """Run a ledger operation, retrying while the ledger is unreachable.
 
         It first waits for pending input to become durable, so that no entry refers to input that a crash could lose.
@@ -116,7 +115,7 @@ class LedgerClient:
                     self._listener.effects_failed(error)
                 raise
 
-    async def search(self, query: Callable[[LedgerView], T], needs: Selection | None = None) -> T:
+    async def search[T](self, query: Callable[[LedgerView], T], needs: Selection | None = None) -> T:
         """Run a query over all entries, or at least over those that it `needs`. Raises the same errors as `ask`."""
 
         async def answer() -> T:

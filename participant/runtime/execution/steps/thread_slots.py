@@ -13,7 +13,7 @@ import contextvars
 import logging
 import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from participant.agents.admission.fair_queue import FairQueue
 from participant.runtime.base.threads import DaemonThreads
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
     from participant.agents.admission.fair_queue import Flow
 
-T = TypeVar("T")
 
 log = logging.getLogger("cleancut.participant.steps")
 
@@ -55,7 +54,7 @@ class Slot:
         """Whether the slot is held, and no earlier attempt has used it."""
         return self.held and not self._abandoned
 
-    async def run(self, work: Callable[[], T]) -> T:
+    async def run[T](self, work: Callable[[], T]) -> T:
         """Wait for the slot, run a function in a thread, and release the slot."""
         try:
             if not self.held and self.granted is not None:
@@ -64,7 +63,7 @@ class Slot:
         finally:
             self.release()
 
-    def _in_thread(self, work: Callable[[], T]) -> T:
+    def _in_thread[T](self, work: Callable[[], T]) -> T:
         self._running = True
         try:
             return work()

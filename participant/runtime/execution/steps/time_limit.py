@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.inner import InnerSteps
     from participant.runtime.execution.steps.thread_slots import Slot
 
-T = TypeVar("T")
 
 _LATE_SECONDS: Final = 1.0
 
@@ -61,7 +60,7 @@ class TimeLimit:
         self.is_default = False
         """The default limit ends when `inner` is used: nested steps have their own, and a question may take days."""
 
-    def in_thread(self, slot: Slot, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
+    def in_thread[T](self, slot: Slot, work: Callable[[], T], check: Callable[[], None] | None = None) -> Awaitable[T]:
         """Make the call in a thread, unless `check` raises there."""
 
         def begin() -> T:
@@ -77,7 +76,7 @@ class TimeLimit:
         self._began = None
         return slot.run(begin)
 
-    async def within(self, call: Awaitable[T], late: LateTimers, advice: str = "") -> T:
+    async def within[T](self, call: Awaitable[T], late: LateTimers, advice: str = "") -> T:
         """Await the call, and cancel it on timeout.
 
         Raises:

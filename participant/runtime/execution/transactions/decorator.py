@@ -6,7 +6,7 @@ import asyncio
 import inspect
 from collections.abc import Callable
 from functools import cached_property, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, cast
 
 from participant.agents.calls.answer_types import returned_by
 from participant.agents.context import Context
@@ -26,9 +26,6 @@ from protocol.settings import bare
 
 if TYPE_CHECKING:
     from participant.runtime.execution.replay.run import HandlerRun
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class _Runner:
@@ -130,7 +127,7 @@ def _database_for(target: object, *, is_async: bool) -> Database:
     return database
 
 
-def transaction(database: object) -> Callable[[Callable[Concatenate[Any, P], R]], Callable[P, R]]:
+def transaction[**P, R](database: object) -> Callable[[Callable[Concatenate[Any, P], R]], Callable[P, R]]:
     """Make ``ctx.step(function, ...)`` run a function in one transaction of your database, exactly once.
 
     The function gets a connection or session as its first argument, and must not commit. The step's id and result

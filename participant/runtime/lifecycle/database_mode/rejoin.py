@@ -11,7 +11,7 @@ import contextvars
 import logging
 import secrets
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.calls.errors import CallTimeout
 from participant.events import Lost
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-T = TypeVar("T")
 _POLL_SECONDS: Final = 0.1
 
 _PAUSE_SECONDS_MAX: Final = 10.0
@@ -174,7 +173,7 @@ class Rejoin:
         lifetime = self._lifetime
         return self._replaced > 0 and not lifetime.member.is_set() and not lifetime.ended.is_set()
 
-    async def retry(self, operation: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
+    async def retry[T](self, operation: str, work: Callable[[float | None], Awaitable[T]], seconds: float | None) -> T:
         """Retry idempotent `work` across rejoins until it completes. It receives the remaining seconds."""
         began = self._clock()
         left = seconds

@@ -19,7 +19,7 @@ import logging
 import time
 from functools import cache, partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, cast
 
 import msgspec
 
@@ -78,7 +78,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant")
 
-T = TypeVar("T")
 
 BATCH_AGENTS: Final = 32
 """Maximum number of agents that a thread reads before the event loop loads them."""
@@ -632,7 +631,7 @@ class EpochLoader:
 
     # --- in threads ---------------------------------------------------------------------------------------------------
 
-    async def _retried(self, work: Callable[[], T]) -> T:
+    async def _retried[T](self, work: Callable[[], T]) -> T:
         """Run work in a thread. While the store does not answer, try again."""
         backoff = JitteredBackoff(first=0.05, most=1.0)
         give_up = self._clock.now() + RESTORE_RETRY_NS

@@ -16,7 +16,7 @@ import asyncio
 import logging
 import secrets
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 import msgspec
 
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("cleancut.participant.capture")
 
-_T = TypeVar("_T")
 _SLICE_NS_MAX: Final = 100_000_000
 OVERLOAD_SHARE: Final = 0.25
 """When other work holds the event loop beyond `TURN_SLICE_NS`, the next slice lasts this fraction of the excess.
@@ -374,7 +373,7 @@ class EpochWriter(Part):
         share_ns = other_work_ns if is_urgent else int((other_work_ns - TURN_SLICE_NS) * OVERLOAD_SHARE)
         return now, max(CAPTURE_SLICE_NS, min(share_ns, _SLICE_NS_MAX))
 
-    async def in_slices(self, steps: Generator[None, None, _T]) -> _T:
+    async def in_slices[T](self, steps: Generator[None, None, T]) -> T:
         """Run small steps in slices of `CAPTURE_SLICE_NS` of real time, and return their result."""
         began = self._stopwatch()
         length = CAPTURE_SLICE_NS
@@ -382,7 +381,7 @@ class EpochWriter(Part):
             try:
                 next(steps)
             except StopIteration as end:
-                return cast("_T", end.value)
+                return cast("T", end.value)
             took = self._stopwatch() - began
             if took >= length:
                 self._slice_ns_max = max(self._slice_ns_max, took)
@@ -476,7 +475,7 @@ class EpochWriter(Part):
         """
         await self._retried(part, lambda: self._put_once(key, join(data)), final=(ObjectConflict,))
 
-    async def _retried(self, part: _Part, work: Callable[[], _T], *, final: tuple[type[StoreError], ...]) -> _T:
+    async def _retried[T](self, part: _Part, work: Callable[[], T], *, final: tuple[type[StoreError], ...]) -> T:
         backoff = JitteredBackoff(first=0.05, most=1.0)
         give_up = _give_up_at(part.record, self._clock.now())
         while True:

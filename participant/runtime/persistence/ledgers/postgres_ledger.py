@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from protocol.outputs.output import FencingToken
 
-T = TypeVar("T")
 
 SHORT_STEP_SECONDS: Final = 1.0
 """A longer step waits for its outcome to commit. That adds little, and someone may have settled it meanwhile."""
@@ -298,7 +297,7 @@ class PostgresEffects(BaseEffects):
     def _rows(self) -> StepRows:
         return StepRows(self._database, self._identity())
 
-    async def _read(self, read: Callable[[StepRows], T]) -> T:
+    async def _read[T](self, read: Callable[[StepRows], T]) -> T:
         await self._log.wait_durable()  # so that it sees the changes for which nobody has waited
         async with self._reading:
             return await asyncio.to_thread(read, self._rows())

@@ -6,12 +6,11 @@ The state is persisted, so that the next process blames a crash only on turns th
 from __future__ import annotations
 
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 WATCH: Final[ContextVar[Watch | None]] = ContextVar("cleancut watch", default=None)
 """The watch of the turn to which the current task belongs."""
@@ -34,7 +33,7 @@ class Watch:
         """Stop reporting. A task can outlive its turn."""
         self._ended = True
 
-    def run(self, function: Callable[..., T], /, *arguments: object) -> T:
+    def run[T](self, function: Callable[..., T], /, *arguments: object) -> T:
         """Run code of the turn on the event loop."""
         self._update(running=True)
         try:
