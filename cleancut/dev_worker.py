@@ -17,8 +17,9 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from cleancut.app import participant_of, print_load_failure
 from coordinator.cli.arguments.user_code import agents_of, load
@@ -29,9 +30,6 @@ from participant.runtime.participant import Participant
 from participant.runtime.shared.user_code.tracebacks import traceback_of
 from protocol.errors import SnapshotError
 from protocol.limits import LEAVE_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 _EXIT_SECONDS: Final = LEAVE_SECONDS + 5
 """After this long, a shutdown is taken to be stuck, for example behind an endless loop in a handler."""

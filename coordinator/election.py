@@ -23,13 +23,11 @@ Rules:
 from __future__ import annotations
 
 import zlib
+from collections.abc import Callable, Sequence
 from functools import reduce
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from protocol.limits import LEAD_BEAT_NS, LEAD_NS, LEDGER_ROWS_APART, SEAT_NS, SILENCE_NS
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 _HURRY_NS: Final = LEAD_BEAT_NS // 5
 """The poll interval while a leader change is expected."""

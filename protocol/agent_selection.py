@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import fnmatch
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 from protocol.errors import IllegalName, Refused
 from protocol.ids import agent_id
 from protocol.prefixes import common_prefix
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class AgentPattern:

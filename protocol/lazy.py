@@ -15,11 +15,9 @@ from __future__ import annotations
 import gc
 import importlib
 import sys
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from types import ModuleType
+from collections.abc import Callable, Iterable, Mapping
+from types import ModuleType
+from typing import Any
 
 
 def import_quickly(module: str) -> ModuleType:

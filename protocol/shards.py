@@ -6,16 +6,14 @@ and never these agents.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, Annotated, Final, Protocol
+from typing import Annotated, Final, Protocol
 from zlib import crc32
 
 import msgspec
 
 from protocol.ids import NAME_PATTERN
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
 
 SHARDS: Final = 1024
 """Shards per kind. Stored epochs depend on this number and on `shard_of`."""

@@ -8,18 +8,14 @@ to some instant.
 from __future__ import annotations
 
 import base64
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeAlias, get_args
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
 from protocol.errors import ConfigError, IllegalName
 from protocol.ids import NAME_PATTERN, agent_id
-from protocol.keys import is_signed, sign
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from protocol.keys import ClusterKeys
+from protocol.keys import ClusterKeys, is_signed, sign
 
 NamedRole: TypeAlias = Literal["viewer", "operator", "client", "metrics", "participant"]
 NAMED_ROLES: Final[tuple[NamedRole, ...]] = get_args(NamedRole)

@@ -9,19 +9,15 @@ Results are left out, because the ledger has them as the tools returned them, be
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from typing import Final
 
 from msgspec import Struct
 
 from participant import Context
 from participant.agents.replay.history import decode_traits
-from participant.effects.entries import Kind, State, plain_name, step_around, took_effect
+from participant.effects.entries import Entry, Kind, State, plain_name, step_around, took_effect
 from participant.state.fields import TURN_CONTEXT
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from participant.effects.entries import Entry
 
 MADE: Final = "The call was made."
 _TOOL: Final = "tool "

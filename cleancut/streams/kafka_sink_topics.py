@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # type: ignore[attr-defined]  # documented as public
 
-from cleancut.streams.kafka_settings import TIMEOUT_SECONDS
-
-if TYPE_CHECKING:
-    from cleancut.streams.kafka_settings import KafkaSettings
+from cleancut.streams.kafka_settings import TIMEOUT_SECONDS, KafkaSettings
 
 _APPEAR_SECONDS: Final = 2.0
 """How long a topic may be unknown. A broker that creates topics on first use does so after it has answered."""

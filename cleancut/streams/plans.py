@@ -10,15 +10,13 @@ record that is no member lies beyond the plan's end. Positions need no order.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from collections.abc import Sequence
+from typing import TypeAlias
 
 import msgspec
 
 from cleancut.streams.legacy import count_by_span
 from cleancut.streams.records import Chunk, Cursor
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Group: TypeAlias = tuple[int | None, list[int | str]]
 """A checksum of a message's agent, and its records' positions. Skipped and unreadable records have no checksum."""

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.display.output import items, note, plural
 from coordinator.cli.exits import Exit, Failure
 from protocol.settings import decode_text
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 type Preview = list[dict[str, str]]
 

@@ -13,21 +13,17 @@ Losing leadership drops all proposals. One that is in flight may still be applie
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import takewhile
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
 from coordinator.leader.ages import Spacing
 from coordinator.leader.events import EpochTriggered, Propose, RestoreRequested
-from coordinator.ledger import Command
+from coordinator.ledger import Command, CommandId
 from protocol.ids import Instant
 from protocol.limits import LEDGER_RESULTS_REMEMBERED_MAX, PROPOSAL_RETRY_NS, PROPOSALS_IN_FLIGHT_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from coordinator.ledger import CommandId
 
 Slot: TypeAlias = tuple[str, ...]
 """The command kind, followed by whatever distinguishes concurrent proposals of that kind."""

@@ -6,19 +6,14 @@ while the cluster runs.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import ceil
-from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.ledger.records import JOINING, LEFT, MEMBER
+from coordinator.ledger.records import JOINING, LEFT, MEMBER, LedgerState, ParticipantRecord
 from protocol.limits import SHARD_STAYS_MAX
 from protocol.shards import NO_SHARDS, SHARDS, EvenShares, Shards, Stay
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from coordinator.ledger.records import LedgerState, ParticipantRecord
 
 
 def placed_shards(state: LedgerState) -> Shards:

@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 from participant.agents.library_patches import LIBRARY_PATCHES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 Work: TypeAlias = Literal["step", "handler", "read"]
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final
 
 import msgspec
 
 from participant.agents.calls.errors import CallTimeout
 from protocol.errors import Overloaded, Refused
 from protocol.following import Follow, TranscriptUpdate, check_position
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
 
 _READ_SECONDS: Final = 30
 _RETRY_SECONDS: Final = 0.5

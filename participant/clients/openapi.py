@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from participant.agents.agent import Agent
 from participant.agents.interface import Accepted, accepted_by
@@ -25,9 +25,6 @@ from participant.state.encoding.describing import described
 from participant.state.encoding.json_types import JsonSchema, JsonTypes, any_of, unused_name
 from participant.state.encoding.model_fields import TYPE
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _JSON: Final = "application/json"
 

@@ -9,11 +9,9 @@ The list is ordered by last change, so a task that changes would jump ahead of a
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Awaitable, Callable
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, TypeAlias
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, TypeAlias
 
 FetchPage: TypeAlias = "Callable[[dict[str, str]], Awaitable[dict[str, Any]]]"
 

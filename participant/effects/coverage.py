@@ -19,12 +19,10 @@ Names:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from protocol.limits import LEDGERS_CARRIED_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 SHARED: Final = "shared"
 IN_DATABASE: Final = "postgresql:"

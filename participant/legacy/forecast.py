@@ -6,17 +6,13 @@ declared, and which of them have raised. The new code may have changed either, s
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from participant.agents.replay.history import Standing, decode_traits
+from participant.agents.replay.history import Standing, Traits, decode_traits
 from participant.agents.steps.identity import decode_identity
 from participant.agents.steps.unknown_outcomes import HOW_TO_CATCH
-from participant.effects.entries import Kind, State, plain_name
+from participant.effects.entries import Entry, Kind, State, plain_name
 from protocol import checks
-
-if TYPE_CHECKING:
-    from participant.agents.replay.history import Traits
-    from participant.effects.entries import Entry
 
 _TOOL: Final = "tool "
 """Begins the names of the steps that `cleancut.once` and the adapters make. Other rules apply to them."""

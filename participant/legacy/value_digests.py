@@ -7,14 +7,11 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from blake3 import blake3
 
-from participant.agents.steps.heuristics.forms import BY_CLASS, CLASS, DEFAULTS, TABLES
-
-if TYPE_CHECKING:
-    from participant.agents.steps.heuristics.forms import Form
+from participant.agents.steps.heuristics.forms import BY_CLASS, CLASS, DEFAULTS, TABLES, Form
 
 _VALUES_MAX: Final = 48
 _VISITED_MAX: Final = 256

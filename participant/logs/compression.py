@@ -9,13 +9,10 @@ Compressed data is the byte ``0xC1``, which starts no msgpack value, followed by
 from __future__ import annotations
 
 from compression import zstd
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from participant.logs.parts import PartName
+from participant.logs.parts import PartName, RecordRun
 from protocol.limits import KIB, LOG_BATCH_BYTES_MAX
-
-if TYPE_CHECKING:
-    from participant.logs.parts import RecordRun
 
 _PREFIX: Final = b"\xc1"
 RECORD_BYTES_MIN: Final = 2 * KIB

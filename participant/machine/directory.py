@@ -8,14 +8,11 @@ costs only a rejected request.
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from protocol.control.hosts import is_plain_loopback
-
-if TYPE_CHECKING:
-    from protocol.control.hosts import Host, Hosts
+from protocol.control.hosts import Host, Hosts, is_plain_loopback
 
 LIST_SECONDS: Final = 10.0
 """Refresh interval of the host list. It bounds how long a host is used after the coordinators declare it lost."""

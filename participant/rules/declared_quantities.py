@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from participant.agents.messaging.messages import MessageRegistry
-from participant.rules.cut import Reads
+from participant.rules.cut import EpochView, Reads
 from participant.rules.quantity import Quantity
 from participant.rules.rule import Rule, Verdict
 from protocol.control.quantities import AMOUNTS, RULE_PREFIX, ReportedTotal
 from protocol.control.rules import HELD, RULE_PATTERN
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from participant.rules.cut import EpochView
 
 _TIMEOUT_NS: Final = 120 * 10**9
 """The first total reads every agent. Later ones read only those that have changed."""

@@ -7,8 +7,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from participant.agents.agent import Agent, field_value
 from participant.agents.calls.answer_types import returned_by, schema_of
@@ -23,15 +24,9 @@ from participant.state.history import MISSING
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import DATA_FIELD
 from protocol.errors import ConfigError, UndecodableMessage, describe
-from protocol.offline.totals.amounts import amount_of, minus, plus
-from protocol.offline.totals.movements import Movements
+from protocol.offline.totals.amounts import Amount, amount_of, minus, plus
+from protocol.offline.totals.movements import Movement, Movements, Part, Work
 from protocol.offline.totals.shares import Holder, SavedState, Wanted
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from protocol.offline.totals.amounts import Amount
-    from protocol.offline.totals.movements import Movement, Part, Work
 
 
 class Tally:

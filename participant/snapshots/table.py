@@ -10,16 +10,12 @@ overlapping epochs need no copies. Compaction bounds the stack, as in an LSM tre
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from protocol.epochs.layers import LAYERS_MAX, holds_keys, make_patch, step_bytes
+from protocol.epochs.layers import LAYERS_MAX, Step, holds_keys, make_patch, step_bytes
 from protocol.limits import KIB
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Mapping, Sequence
-
-    from protocol.epochs.layers import Step
 
 MERGED_AT: Final = 16
 ALONE_BYTES: Final = KIB

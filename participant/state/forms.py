@@ -12,9 +12,10 @@ so the secret never reaches the turn log either, and the next turn sees what a r
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, cast
+from typing import Any, Final, Literal, Protocol, cast
 
 import msgspec
 
@@ -32,9 +33,6 @@ from participant.state.long.blocks import container_header as container_header  
 from participant.state.long.edits import Edit, edited, edits_between
 from protocol.errors import Unsavable
 from protocol.values import arrays
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _decode_change: Final = msgspec.msgpack.Decoder(tuple[int | None, msgspec.Raw]).decode
 _decode_edits: Final = msgspec.msgpack.Decoder(list[Edit]).decode

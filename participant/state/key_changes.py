@@ -7,12 +7,10 @@ the iterator was created, so a loop may change the field.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterator
 from copy import copy
 from itertools import chain, tee
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any
 
 
 class KeyChanges:

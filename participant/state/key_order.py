@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Container, Iterable
 from itertools import takewhile
 from math import isqrt
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec.inspect as shape
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
 
 _CHANGED_MIN: Final = 64
 

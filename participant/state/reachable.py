@@ -10,9 +10,10 @@ import dataclasses
 import enum
 import gc
 from collections import deque
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -20,9 +21,6 @@ from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.refcounts import UNSHARED, reference_counts
 from protocol.values import arrays
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
 
 _CONTAINERS: Final = (list, dict, set, tuple, deque)
 

@@ -34,14 +34,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
 
 from protocol.channels.items import KIND_END, split_items
 from protocol.errors import LocalProtocolError, RemoteProtocolError
-from protocol.ids import Digest, Instant
+from protocol.ids import ChannelId, Digest, Instant
 from protocol.limits import (
     CHANNEL_REORDER_BYTES,
     CHANNEL_RESEND_NS,
@@ -50,11 +51,6 @@ from protocol.limits import (
     FRAME_ITEMS_MAX,
     FRAME_TARGET_BYTES,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from protocol.ids import ChannelId
 
 _ALL: Final = 1 << 62
 _ITEM_OVERHEAD_BYTES: Final = 64

@@ -17,19 +17,17 @@ marker, and there is no second counter that could disagree.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from io import BytesIO
 from itertools import repeat
 from operator import itemgetter
 from struct import Struct
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from protocol.errors import LimitExceeded, LocalProtocolError, MalformedFrame
 from protocol.ids import Epoch
 from protocol.limits import MESSAGE_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 KIND_MESSAGE: Final = 1
 KIND_MARKER: Final = 2

@@ -13,14 +13,11 @@ lineage when it joins or rolls back to an epoch.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from protocol.members import StreamEnd
-
-if TYPE_CHECKING:
-    from protocol.members import Member
+from protocol.members import Member, StreamEnd
 
 GIVE_UP_LOG: Final = "CLEANCUT_GIVE_UP_LOG"
 """Set this environment variable to the lineage of an `UnfitLog` to treat that log as corrupt."""

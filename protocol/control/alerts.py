@@ -8,14 +8,12 @@ Heartbeats also carry `Restart`, the estimated restart cost of a participant tha
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 import msgspec
 
 from protocol.limits import ALERT_DETAIL_CHARS_MAX, ALERTS_LISTED_MAX, FIRST_ALERT_CHARS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 _ESCAPE_CHARS_MAX: Final = len(r"\U0010ffff")
 

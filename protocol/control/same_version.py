@@ -7,10 +7,8 @@ database tell each other's release by the one, and all other processes by the ot
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 PROTOCOL_VERSION: Final = 5
 REMEDY: Final = "stop all processes of the cluster, install the same version of Cleancut for each, and start them again"

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, UnsettledStep
 from protocol.task_counts import TaskCounts, sum_counts
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 
 class LocalWork(msgspec.Struct, kw_only=True, omit_defaults=True):

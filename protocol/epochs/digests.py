@@ -10,16 +10,14 @@ n), with BLAKE3 in place of SHA-256.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from blake3 import blake3
 
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.ids import Digest, Epoch
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 DIGEST_PREFIX: Final = "b3:"
 DIGEST_PATTERN: Final = re.compile(r"b3:[0-9a-f]{64}")

@@ -15,14 +15,12 @@ from __future__ import annotations
 import base64
 import datetime
 import math
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import msgspec
 
 from protocol.errors import ObjectCorrupt, printable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5, 0xDE: 3, 0xDF: 5}
 _SAME: Final = frozenset({str, int, bool, type(None)})

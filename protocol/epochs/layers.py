@@ -20,9 +20,10 @@ from __future__ import annotations
 
 import re
 import struct
+from collections.abc import Callable, Generator, Iterable, Iterator
 from compression import zstd
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -39,9 +40,6 @@ from protocol.epochs.manifest import (
 )
 from protocol.errors import ObjectCorrupt, UnsupportedVersion, printable
 from protocol.limits import KIB, SNAPSHOT_OBJECT_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterable, Iterator
 
 Patch: TypeAlias = tuple[bytes | tuple[Count, Count], ...]
 Step: TypeAlias = bytes | Patch

@@ -7,13 +7,11 @@ encoded, and a search scans a column with the first byte of each digest. `protoc
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Container, Iterator
+from typing import Final, NamedTuple
 
 from protocol.epochs.digests import DIGEST_PREFIX
 from protocol.ids import Digest
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
 
 ENTRY: Final = struct.Struct(">32sQIIB")
 STORED: Final = 0

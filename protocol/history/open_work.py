@@ -9,19 +9,15 @@ state, so a turn that has ended never looks open again. Their payloads expire li
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from protocol.envelope import starts_task
-from protocol.history.records import FILES, NOTES, note_of
+from protocol.history.records import FILES, NOTES, Turn, note_of
 from protocol.history.summaries import DONE, state_of, turn_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from protocol.history.records import Turn
 
 
 class OpenWork(NamedTuple):

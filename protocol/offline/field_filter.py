@@ -11,9 +11,10 @@ import datetime
 import operator
 import re
 import unicodedata
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -34,9 +35,6 @@ from protocol.offline.field_values import (
     without_marks,
 )
 from protocol.values.field_types import CLASS_KEY, VALUE_KEY, FieldType, TypeName
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _ORDERINGS: Final = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
 OPERATORS: Final = frozenset({"=", "!=", *_ORDERINGS})

@@ -6,7 +6,8 @@ one member has it. The value of any other member is None there.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from protocol.epochs.journal import DATA_FIELD
 from protocol.errors import ConfigError
@@ -19,12 +20,7 @@ from protocol.offline.field_values import (
     require_not_renamed,
     saved_key,
 )
-from protocol.values.field_types import CLASS_KEY, VALUE_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from protocol.values.field_types import FieldType
+from protocol.values.field_types import CLASS_KEY, VALUE_KEY, FieldType
 
 _WORKFLOW_FIELDS: Final = frozenset({"outcome", "input_digest", "early", "late"})
 """Fields of the agent that runs a workflow. Every release saves them, so they identify one in old epochs too."""

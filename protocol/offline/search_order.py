@@ -15,10 +15,11 @@ import datetime
 import re
 import unicodedata
 from bisect import insort
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.errors import ConfigError
 from protocol.limits import MIB
@@ -26,9 +27,6 @@ from protocol.offline.field_filter import ORDERED_TYPES, ordered_as
 from protocol.offline.field_paths import FieldPath, members_of
 from protocol.offline.field_values import ANY, UnreadableField, expected, members_for, scalar, without_marks
 from protocol.values.field_types import FieldType
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 TEXT_CHARS_MAX: Final = 200
 """Only the beginning of a text counts, because a rank is part of an address."""

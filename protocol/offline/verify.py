@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -45,26 +45,20 @@ from protocol.epochs.documents import (
 )
 from protocol.epochs.endorsements import ENDORSE_HINT
 from protocol.epochs.genuine import GenuineManifests
-from protocol.epochs.manifest import LAYERED
+from protocol.epochs.manifest import LAYERED, LocalSnapshot, Manifest, ManifestChannel, ManifestMember
 from protocol.epochs.stored import filled_in, read_snapshot, with_members
 from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ConfigError, StoreError
-from protocol.ids import ParticipantId, TopologyVersion
+from protocol.ids import Epoch, ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
 from protocol.limits import KIB, MANIFEST_BYTES_MAX
 from protocol.members import Member
-from protocol.offline.findings import Finding, Findings, StopVerification, VerifyReport
+from protocol.offline.findings import Finding, Findings, SignatureState, StopVerification, VerifyReport
 from protocol.offline.verify_contents import ContentVerifier
 from protocol.ports import ObjectStore
 from protocol.shards import NO_SHARDS
-from protocol.snapshot.cut import violations
+from protocol.snapshot.cut import Violation, violations
 from protocol.snapshot.topology import Topology
-
-if TYPE_CHECKING:
-    from protocol.epochs.manifest import LocalSnapshot, Manifest, ManifestChannel, ManifestMember
-    from protocol.ids import Epoch
-    from protocol.offline.findings import SignatureState
-    from protocol.snapshot.cut import Violation
 
 __all__ = ["Finding", "Verifier", "VerifyReport", "committed_epochs", "newest_epoch", "verify_all", "verify_epoch"]
 

@@ -14,16 +14,13 @@ Invariants: I22, I23, I30. Threats: T13.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from blake3 import blake3
 
 from protocol.errors import FencedError
-from protocol.ids import MESSAGE_ID_BYTES, AgentId
-
-if TYPE_CHECKING:
-    from protocol.ids import ClusterIdentity
+from protocol.ids import MESSAGE_ID_BYTES, AgentId, ClusterIdentity
 
 _DOMAIN: Final = b"\0output"
 """Outputs and messages of one turn are counted apart, and never share an id."""

@@ -10,14 +10,11 @@ Everything here blocks. The caller brings the connection, so no database driver 
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from blake3 import blake3
 
-from protocol.outputs.output import check_fence
-
-if TYPE_CHECKING:
-    from protocol.outputs.output import FencingToken
+from protocol.outputs.output import FencingToken, check_fence
 
 PARAMETERS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s"}
 """DB-API's `paramstyle` -> placeholder, for those styles that take positional parameters."""

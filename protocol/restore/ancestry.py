@@ -11,14 +11,11 @@ together with its incarnation.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 import msgspec
 
 from protocol.ids import ClusterIdentity
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True):

@@ -7,10 +7,8 @@ which the agent ran there.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
 Stays: TypeAlias = "dict[str, dict[str, int]]"
 """Agent -> host -> incarnation."""

@@ -41,11 +41,12 @@ commits.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, assert_never
+from collections.abc import Collection, Sequence
+from typing import Final, assert_never
 
 from protocol.channels.items import encode_marker_item
 from protocol.errors import LocalProtocolError, RemoteProtocolError
-from protocol.ids import ChannelId, Epoch
+from protocol.ids import ChannelId, Epoch, Instant, ParticipantId
 from protocol.limits import ABORTED_EPOCHS_REMEMBERED_MAX, CONCURRENT_EPOCHS_MAX, RECORDING_BYTES_MAX
 from protocol.snapshot.events import (
     ChannelClosed,
@@ -68,12 +69,6 @@ from protocol.snapshot.events import (
     SendMarkers,
     TopologySet,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from protocol.ids import Instant, ParticipantId
-
 
 __all__ = [
     "ChannelClosed",

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 from weakref import WeakValueDictionary
 
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, ObjectTooLarge, StoreError
 from protocol.ids import ClusterName
 from protocol.ports import PutResult
 from protocol.storage.names import check_key, check_prefix
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 OPERATIONS_REMEMBERED_MAX: Final = 10_000
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Final
 
 from protocol.limits import BUCKET_READS_MAX, KIB, MIB, READ_THREADS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
 
 INDEXES_BYTES_MAX: Final = 16 * MIB
 """The indexes of 340,000 chunks."""

@@ -11,14 +11,12 @@ import http.client
 import os
 import re
 import ssl
+from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.parse import quote, urlencode
 from urllib.request import urlopen
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _VALID_FOR: Final = timedelta(minutes=15)
 # No XML parser takes a name with a control character.

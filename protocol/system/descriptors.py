@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import fcntl
 import os
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Final
 
 FINDERS: Final[list[Callable[[list[int]], list[int]]]] = []
 """Called in the child with our descriptors, to find related ones such as a listener's accepted connections."""

@@ -30,13 +30,11 @@ import itertools
 import os
 import re
 import time  # noqa: TID251 - the one action that takes time; never for a decision
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, NamedTuple
 
 from protocol.errors import ConfigError, StoreError
 from protocol.system.loopback import is_loopback
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 VARIABLE: Final = "CLEANCUT_FAILPOINTS"
 PERMISSION: Final = "CLEANCUT_ALLOW_FAILPOINTS"

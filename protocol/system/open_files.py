@@ -8,11 +8,9 @@ import math
 import os
 import resource
 import sys
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any, Final
 
 log = logging.getLogger("cleancut.files")
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 YOUNG_OBJECTS: Final = 10_000
 """Allocations between collections. Most objects of a call or an epoch are freed by then, and a scan takes 1 ms."""

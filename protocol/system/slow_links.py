@@ -6,12 +6,10 @@ pongs that nobody has asked for (RFC 6455, 5.5.3).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from protocol.limits import SLOW_LINK_BYTES_PER_SECOND
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 NOTIFY_SECONDS: Final = 0.1
 """Well below the time that the answer to a ping may take."""

@@ -6,13 +6,11 @@ Time alone cannot tell, so the agent with the strongest `Evidence` is the author
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from protocol.trees.merge import parents
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Evidence(IntEnum):

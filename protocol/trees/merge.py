@@ -13,7 +13,8 @@ make a partial revert safe.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple, Protocol, TypeAlias
 
 from msgspec.structs import replace
 
@@ -22,9 +23,6 @@ from protocol.ids import Digest
 from protocol.trees.diff import changes
 from protocol.trees.git import GIT, read_index
 from protocol.trees.nodes import EMPTY, Get, TreeEntry, below, content, listing, write_list
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator, Sequence
 
 ChangeSet: TypeAlias = tuple[str, str]
 """The trees before and after."""

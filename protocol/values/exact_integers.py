@@ -7,12 +7,10 @@ scope with `exact_integers`, and passes the wish on to the next one.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 HEADER: Final = "Cleancut-Exact-Integers"
 

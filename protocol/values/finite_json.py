@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
 from protocol import checks
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class NotFinite(ValueError):

@@ -5,16 +5,13 @@ Clock readings and today's date may differ. A UUID always counts, because in a p
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from blake3 import blake3
 
 from cleancut.adapters.identity.digest import Digest, ToolDigest, combine
-from participant.agents.steps.heuristics.fresh import Fresh, find_variables
+from participant.agents.steps.heuristics.fresh import Fresh, Now, find_variables
 from participant.agents.steps.identity import Fingerprint, Identity, OfferedTool, OfferedTools
-
-if TYPE_CHECKING:
-    from participant.agents.steps.heuristics.fresh import Now
 
 _TOOL_DIGEST_BYTES: Final = 4
 """Each request records three for each tool. They only distinguish calls whose other input is equal."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -13,9 +14,6 @@ from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError, IllegalName
 from protocol.ids import AgentId, agent_id, savepoint_name
 from protocol.settings import read_duration_ms, read_size
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 T = TypeVar("T")
 

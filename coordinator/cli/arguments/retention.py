@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION
 from coordinator.cli.display.output import format_duration
 from protocol.limits import KEPT_EPOCHS_MAX, KEPT_EPOCHS_MIN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
 
 _PERIODS: Final = {
     "hourly": "hours (24)",

@@ -5,14 +5,12 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coordinator.cli.display.output import safe
 from coordinator.cli.exits import Exit, Failure
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def load(option: str, place: str, default: str = "", make: Callable[[Any], Any] = lambda found: found) -> Any:  # noqa: ANN401 - the user's own

@@ -7,10 +7,8 @@ cachegrind. So rich only measures characters here, which adds 2% if there are an
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence
+from typing import Final
 
 EMPTY: Final = "-"
 _GAP: Final = "  "

@@ -11,17 +11,15 @@ import math
 import os
 import re
 import sys
+from collections.abc import Container, Iterable, Sequence
 from datetime import UTC, datetime
 from itertools import compress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.display import layout
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable, Sequence
 
 CELL_CHARACTERS_MAX: Final = 2_000
 """Characters of one text from outside. A longer one is shortened, with its length behind it."""

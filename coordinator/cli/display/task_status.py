@@ -6,8 +6,9 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from coordinator.cli.display.output import (
     format_duration,
@@ -20,9 +21,6 @@ from coordinator.cli.display.output import (
     say,
 )
 from coordinator.cli.display.turns import usage, value
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 _ROWS_MAX: Final = 10
 _ENDED: Final = ("failed", "cancelled")

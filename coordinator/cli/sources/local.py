@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import functools
 import importlib
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _READERS = "participant.runtime.offline"
 SESSION: Final = "cleancut.session"

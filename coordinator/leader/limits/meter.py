@@ -16,14 +16,11 @@ from __future__ import annotations
 
 from heapq import heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from protocol.control.permits import LONG_PERIOD_NS
-
-if TYPE_CHECKING:
-    from protocol.control.permits import Rate
+from protocol.control.permits import LONG_PERIOD_NS, Rate
 
 NEVER: Final = 1 << 62
 """The instant of something that waits for an event, and not for time to pass."""

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from coordinator.leader.limits.meter import NEVER, Charge, Meter
 from coordinator.leader.limits.queue import FairQueue, Ticket
-from protocol.control.permits import Quota, StoredUsage, parse_rate
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from protocol.control.permits import PermitState
-
+from protocol.control.permits import PermitState, Quota, StoredUsage, parse_rate
 
 _SAMPLES: Final = 64
 """How many finished steps the token reservations are learned from."""

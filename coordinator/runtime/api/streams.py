@@ -11,23 +11,19 @@ import asyncio
 import json
 import re
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from aiohttp import web
 
-from coordinator.runtime.api.replies import ASK_SECONDS, GRACE_SECONDS, PAUSE_SECONDS, wait_wanted
-from coordinator.runtime.api.routing import checked_agent
+from coordinator.runtime.api.replies import ASK_SECONDS, GRACE_SECONDS, PAUSE_SECONDS, ReplyRequests, wait_wanted
+from coordinator.runtime.api.routing import AgentRouter, checked_agent
 from coordinator.runtime.http.errors import ApiError, error_answer, json_answer, query_flag
 from coordinator.runtime.http.event_stream import KEEPALIVE_SECONDS, events_response, write_events
 from coordinator.runtime.http.leader_client import was_forwarded
 from coordinator.runtime.http.named_tokens import require_agent
 from protocol.control.operator_requests import Listener
 from protocol.streams import EVENT_ID, RateLimiter
-
-if TYPE_CHECKING:
-    from coordinator.runtime.api.replies import ReplyRequests
-    from coordinator.runtime.api.routing import AgentRouter
 
 PAGES_WAITING_MAX: Final = 4_096
 _END: Final = "end"

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coordinator.runtime.database.service import DatabaseService
 from coordinator.runtime.http.leader_client import NoLeader
 from protocol.errors import Refused
-from protocol.postgres.cluster import TABLES
+from protocol.postgres.cluster import TABLES, Cluster
 from protocol.postgres.earlier_release import POLL_SECONDS, EarlierRelease
 from protocol.postgres.pool import Pool
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from protocol.postgres.cluster import Cluster
 
 
 def lock_out_earlier_release(url: str) -> None:

@@ -7,13 +7,11 @@ or were just killed.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Iterable
+from typing import Final
 
 from protocol.control.alerts import NOT_JOINED, Alert
 from protocol.postgres.cluster import SEAT_IS_FRESH
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
 
 POLL_SECONDS: Final = 1.0
 READ_SEATS: Final = f"SELECT id, url, seen::text FROM cleancut_seats WHERE {SEAT_IS_FRESH}"  # noqa: S608 - constants

@@ -20,9 +20,10 @@ import os
 import shutil
 import sqlite3
 import stat
+from collections.abc import Collection
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -30,9 +31,6 @@ from protocol.errors import ConfigError, StoreError
 from protocol.system.files import write_durably
 from protocol.system.folder import LOCAL_NAME, WORKSPACES_NAME
 from protocol.system.fsync import sync
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
 
 INDEX_NAME: Final = "backup.json"
 BACKUP_FORMAT: Final = 2

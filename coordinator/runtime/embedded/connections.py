@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.participants.connections import Connection, ParticipantHub
-from protocol.errors import Refused
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from protocol.errors import SnapshotError
+from protocol.errors import Refused, SnapshotError
 
 
 class DirectConnection(Connection):

@@ -12,9 +12,10 @@ import json
 import os
 import shutil
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from coordinator.ledger import ConfigureCommand, encode_command
 from coordinator.ledger.moving import carried_over
@@ -24,7 +25,7 @@ from coordinator.runtime.embedded.journal import LedgerJournal
 from coordinator.runtime.embedded.service import POLICY
 from coordinator.runtime.raft.replica import identity_of
 from protocol.errors import ConfigError, Refused
-from protocol.ids import cluster_name
+from protocol.ids import CoordinatorId, cluster_name
 from protocol.storage import FilesystemStore, connect
 from protocol.storage.listing import list_sizes
 from protocol.storage.probe import probe
@@ -43,11 +44,6 @@ from protocol.system.folder import (
     read_description,
 )
 from protocol.system.fsync import sync
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from protocol.ids import CoordinatorId
 
 
 class ClusterConversion:

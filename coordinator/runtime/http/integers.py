@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
 from coordinator.runtime.http.access import allowed_roles
 from protocol.values.exact_integers import HEADER, exact_integers
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 @web.middleware

@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from urllib.parse import unquote
 from wsgiref.handlers import format_date_time
 
@@ -23,9 +24,6 @@ from multidict import CIMultiDict
 
 from coordinator.runtime.http.errors import BODY_BYTES_MAX
 from protocol.control.hosts import HTTP_IDLE_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
 
 _HEAD: Final = re.compile(
     r"POST (/v1/agents/([\w.~%/-]+)/messages(?:\?([\w=&.]+))?) HTTP/1\.1\r\n"

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from coordinator.runtime.http.errors import ApiError
-from coordinator.runtime.participants.requests import Unanswered
+from coordinator.runtime.participants.requests import Connections, ParticipantRequests, Unanswered
 from protocol.calls import FOLLOW_TYPE
 from protocol.control.messages import Ingest, Ingested
 from protocol.limits import MIB
 from protocol.system.slow_links import seconds_for
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from coordinator.runtime.participants.requests import Connections, ParticipantRequests
 
 ANSWER_SECONDS_MAX: Final = 15.0
 """Timeout for the acknowledgement, which needs an fsync and may wait for a restore."""

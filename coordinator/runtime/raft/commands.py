@@ -10,13 +10,10 @@ from __future__ import annotations
 
 import io
 import pickle
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import BinaryIO, Final, NoReturn
 
 from protocol.errors import LimitExceeded, MalformedFrame
 from protocol.limits import COMMAND_BYTES_MAX
-
-if TYPE_CHECKING:
-    from typing import BinaryIO
 
 REGULAR: Final = 0
 NO_OP: Final = b"\x01"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -19,11 +19,8 @@ from coordinator.runtime.raft.messages import (
 from coordinator.runtime.raft.tls import explained, generation, peer_name, validity
 from protocol.control.same_version import PROTOCOL_VERSION, other_version
 from protocol.errors import MalformedFrame, RemoteProtocolError, SnapshotError
-from protocol.ids import coordinator_id
+from protocol.ids import CoordinatorId, coordinator_id
 from protocol.limits import RAFT_SEND_BYTES_MAX
-
-if TYPE_CHECKING:
-    from protocol.ids import CoordinatorId
 
 
 class ConnectionOwner(Protocol):

@@ -30,18 +30,14 @@ from __future__ import annotations
 import json
 import struct
 import zlib
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, overload
+from typing import Final, NamedTuple, TypeAlias, overload
 
 from protocol.errors import StoreError
 from protocol.limits import RAFT_JOURNAL_REWRITE_BYTES_MIN
 from protocol.system.failpoints import fp
-from protocol.system.files import FolderFiles, read_if_exists
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from protocol.system.files import Files
+from protocol.system.files import Files, FolderFiles, read_if_exists
 
 Entry: TypeAlias = tuple[bytes, int, int]
 """(command, index, term), as the library keeps it."""

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from protocol.calls import CANCELLED, REJECTED
 from protocol.control.tasks import DeletedTimer, TaskEffect, TaskFailure
-from protocol.envelope import starts_task, task_of
+from protocol.envelope import Envelope, starts_task, task_of
 from protocol.epochs.journal import RESULT_LOST
-from protocol.history.records import COMMITTED, DROPPED
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from protocol.envelope import Envelope
-    from protocol.history.records import Turn
+from protocol.history.records import COMMITTED, DROPPED, Turn
 
 _CANCEL_TIMER: Final = "cleancut.cancel-timer"
 _TEXT_CHARS_MAX: Final = 500

@@ -10,15 +10,12 @@ An epoch may take longer than a request, so a repeated request continues the ann
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from coordinator.runtime.tasks.members import probe
+from coordinator.runtime.tasks.members import Coordinator, probe
 from protocol.control.operator_requests import ProbeTasks
 from protocol.control.tasks import TASK_RESUMING_NS
 from protocol.errors import Refused
-
-if TYPE_CHECKING:
-    from coordinator.runtime.tasks.members import Coordinator
 
 _REQUEST_SECONDS: Final = 8.0
 """It must stay below the read timeout of HTTP clients."""

@@ -9,12 +9,9 @@ Rules:
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from typing import Final, NamedTuple
 
 _OLDEST_EVERY: Final = 8
 

@@ -16,8 +16,9 @@ import sys
 import types
 import typing
 import uuid  # noqa: TID251 - only the type
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 from participant.agents.messaging.message_types import class_of, is_message_type, named
 from participant.agents.messaging.redefinition import newest
@@ -27,9 +28,6 @@ from participant.state.encoding.records import holds_choice
 from participant.state.encoding.schema import PLAIN_TYPES, Schema
 from participant.state.encoding.untyped_enums import refusing_enums
 from protocol.errors import Unsavable
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
 
 _CLASSES: Final = (
     *(types.NoneType, bool, int, float, str, bytes, bytearray, object, list, tuple, dict, set, frozenset),

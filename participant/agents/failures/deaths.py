@@ -11,15 +11,13 @@ further than before starts a new count.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from enum import IntEnum
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from protocol.limits import WARY_MESSAGES_MAX, WARY_NS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 class Cause(NamedTuple):

@@ -7,14 +7,10 @@ restart. The time doubles with each crash, which also isolates a slow poison mes
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
-from participant.agents.failures.deaths import State
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from participant.agents.failures.deaths import Cause, CrashMark
+from participant.agents.failures.deaths import Cause, CrashMark, State
 
 ALONE_NS: Final = 10_000_000_000
 """How long a suspect runs alone, before any doubling."""

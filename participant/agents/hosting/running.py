@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Coroutine
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
 
 from participant.agents.blocking import BlockingContext
 from participant.agents.context import Context
 from participant.agents.replay.history import Standing
 from participant.agents.steps.changed_arguments import with_argument_watch
 from participant.agents.steps.heuristics.forms import PRIMITIVES
-from participant.agents.steps.rules import IN_STEP, INNER, refuse_in_step
+from participant.agents.steps.rules import IN_STEP, INNER, StepCall, refuse_in_step
 from participant.state.fields import TURN_CONTEXT
 from participant.state.in_step import StepWatch, describe_change
 from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.epochs.journal import CHANGED_STATE, note_in
 from protocol.errors import LocalProtocolError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine
-
-    from participant.agents.steps.rules import StepCall
-
 
 IN_THREAD: Final[ContextVar[BlockingContext | None]] = ContextVar("cleancut blocking turn", default=None)
 """The context of the blocking handler that is running in this thread."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -12,10 +12,6 @@ from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.schema import Schema
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
-
 
 _MARK: Final = "__cleancut_message__"
 NAME_LENGTH_MAX: Final = 128

@@ -7,17 +7,12 @@ has no message class of that name.
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
 
-from participant.agents.messaging.message_types import is_message_type, named
+from participant.agents.messaging.message_types import MessageType, is_message_type, named
 from participant.agents.messaging.requests import is_request_type
 from protocol.errors import UndecodableMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from participant.agents.messaging.message_types import MessageType
 
 
 def require_message_class(name: str, *, kind: str, module: str) -> None:

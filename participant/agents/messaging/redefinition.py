@@ -6,15 +6,13 @@ Existing objects keep the old class's code, so an agent would silently ignore th
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from participant.state.warn_once import warn_once
 from protocol import checks
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 _running: Final[WeakKeyDictionary[object, frozenset[str]]] = WeakKeyDictionary()
 """For each running participant, the names of its agents' classes."""

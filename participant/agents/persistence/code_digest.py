@@ -12,18 +12,16 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from collections.abc import Callable, Iterator
 from decimal import Decimal
 from functools import cached_property, lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from blake3 import blake3
 
 from participant.agents.failures.policies import DeadLetter, Retry, Stop
 from participant.agents.messaging.typed import members_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _CONSTANT: Final = (type(None), int, float, complex, str, bytes, Decimal, re.Pattern, Retry, DeadLetter, Stop)
 _OURS: Final = frozenset({"cleancut", "participant", "protocol"})

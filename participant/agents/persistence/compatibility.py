@@ -18,10 +18,8 @@ A migration awaits, so nothing could be tried.                  undecided
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
+from typing import Final, Literal, NamedTuple
 
 MANY: Final = 6
 """If this many agents load for each one that fails, the failures count as exceptions."""

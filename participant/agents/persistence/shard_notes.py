@@ -7,14 +7,12 @@ failed. Then only its shard's note shows that its steps are in doubt.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from typing import Final
 
 from participant.effects.coverage import MANY
 from protocol.limits import LEDGERS_CARRIED_MAX
 from protocol.shards import NO_SHARDS, Shards
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 RENEWED: Final = "renewed"
 """Agents of the shard were deleted, so a new agent may reuse the name of an earlier one."""

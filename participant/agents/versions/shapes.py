@@ -6,17 +6,15 @@ only: validators and constraints are not part of it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from itertools import repeat
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from participant.state.encoding.fingerprints import fingerprint
 from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.encoding.protobuf import packed_varints, wire_fields
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 _SCALAR_TYPES: Final[dict[str, tuple[type, ...]]] = {
     "none": (type(None),),

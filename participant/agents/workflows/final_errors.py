@@ -18,21 +18,17 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from participant.agents.replay.history import LIMIT
+from participant.agents.replay.history import LIMIT, ReplayHistory
 from participant.agents.steps.failed_steps import next_round
 from participant.effects.entries import took_effect
 from protocol.calls import CALL, encode
 from protocol.epochs.journal import FAILURE, FinishedStep, Position, with_call_note
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
-
-    from participant.agents.replay.history import ReplayHistory
 
 FAILURE_POSITION: Final[Position] = (FAILURE, "", 0, b"")
 _KEY_PREFIX: Final = b"cleancut final error\0"

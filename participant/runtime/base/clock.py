@@ -9,13 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import time
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable
+from typing import Final, Protocol
 
 from protocol.ids import Instant
 from protocol.system.uptime import uptime_ns
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _SUSPEND_CHECK_NS: Final = 1_000_000_000
 """Interval between checks for a system suspend. It bounds how late a timer fires after the machine resumes."""

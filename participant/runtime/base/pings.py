@@ -7,10 +7,8 @@ whose reply is already waiting in the socket.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Final
 
 _POLLS: Final = 5
 """The timeout is split into this many sleeps. A blocked loop uses up only one of them, however long it is blocked."""

@@ -7,15 +7,13 @@ records. They keep ``exc_info`` for error trackers, and get an escaped traceback
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
 from contextlib import suppress
 from traceback import TracebackException
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.advice import with_location
 from protocol.control.alerts import one_line
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 LOGGERS: Final = (
     "cleancut",

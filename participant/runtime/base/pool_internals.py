@@ -8,12 +8,10 @@ A missing name raises. ``test_internals.py`` checks each function against the ru
 from __future__ import annotations
 
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 _resizing: Final = threading.Lock()
 

@@ -12,14 +12,12 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.limits import SAME_SIGNAL_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
 
 log = logging.getLogger("cleancut.participant")
 

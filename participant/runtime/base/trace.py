@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
 
 from protocol.headers import Headers, checked_headers, trace_of
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 
 def current_trace() -> dict[str, str]:

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
-from protocol.errors import Refused
-
-if TYPE_CHECKING:
-    from protocol.errors import SnapshotError
+from protocol.errors import Refused, SnapshotError
 
 
 class Lifetime:

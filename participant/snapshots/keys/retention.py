@@ -12,17 +12,12 @@ forwarded input are counted separately, because released versions had a separate
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import Final
 
-from participant.snapshots.keys.runs import ROWS_PER_STEP
-from protocol.epochs.key_runs import KEY_BIT
+from participant.snapshots.keys.runs import ROWS_PER_STEP, SortedRun
+from protocol.epochs.key_runs import KEY_BIT, Row
 from protocol.limits import REPLIES_BYTES_MAX, REPLIES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator, Sequence
-
-    from participant.snapshots.keys.runs import SortedRun
-    from protocol.epochs.key_runs import Row
 
 _REPLIES_MIN: Final = 16
 """An agent keeps this many replies regardless of their size."""

@@ -7,17 +7,15 @@ Such a value was stored before its type became a union, or comes from outside. T
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from protocol import checks
 from protocol.values.field_types import CLASS_KEY
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _READER: Final[ContextVar[Any]] = ContextVar("cleancut reader", default=None)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import decimal
+from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -14,9 +15,6 @@ from participant.state.encoding.protobuf import is_protobuf, protobuf_from_json
 from participant.state.encoding.saved_names import for_validation
 from protocol.values.arrays import library_of
 from protocol.values.exact_json import Digits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def json_decoder(declared: Any, *, has_models: bool) -> Callable[[bytes], Any]:  # noqa: ANN401 - a type form

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections.abc import Container, Iterator
 from contextlib import suppress
 from enum import Enum
 from itertools import combinations, count
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
 import msgspec.inspect as shape
@@ -24,9 +25,6 @@ from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.records import declared_type
 from participant.state.encoding.saved_names import rename_in_schema
 from participant.state.encoding.unknown_fields import name_of
-
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
 
 JsonSchema: TypeAlias = dict[str, Any]
 

@@ -7,19 +7,16 @@ run) or pointless (users, sinks and `restore` expect plain data). So a ``Counter
 from __future__ import annotations
 
 import dataclasses
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from participant.state.encoding.describing import described
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.saved_names import with_saved_names
-from participant.state.encoding.schema import check_size, depth_is_legal, encode
+from participant.state.encoding.schema import Schema, check_size, depth_is_legal, encode
 from participant.state.encoding.untyped_enums import UntypedEnum, check_all_parts
 from participant.state.forms import WholeForm
 from participant.state.warn_once import warn_once
 from protocol.errors import Unsavable
-
-if TYPE_CHECKING:
-    from participant.state.encoding.schema import Schema
 
 
 def encode_equal(schema: Schema, value: Any, agent: str, path: str) -> bytes:  # noqa: ANN401 - of the declared type

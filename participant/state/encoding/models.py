@@ -10,15 +10,13 @@ External JSON is different: it always goes through full validation (`participant
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from participant.state.encoding.exact import is_plain
 from participant.state.encoding.model_fields import TYPE, codecs_of, enum_value_fields, has_post_init, round_trips
 from participant.state.encoding.saved_names import dump_with_saved_names, for_validation, saved_names
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 UNSET: Final = "__unset__"
 """Names of the fields that were not given when the model was made: ``exclude_unset`` leaves them out."""

@@ -6,12 +6,10 @@ display, so a class may be renamed or gain fields, as protobuf allows. `cleancut
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from importlib import import_module
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any, Final
 
 _VARINT, _FIXED64, _DELIMITED, _GROUP_START, _GROUP_END, _FIXED32 = range(6)
 _FIXED_SIZES: Final = {_FIXED64: 8, _FIXED32: 4}

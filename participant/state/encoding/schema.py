@@ -22,7 +22,8 @@ import datetime
 import enum
 import io
 import types
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import Any, Final
 
 import msgspec
 import msgspec.inspect
@@ -54,10 +55,6 @@ from protocol.epochs.contents import decode_value
 from protocol.errors import Unsavable, describe
 from protocol.limits import NESTING_MAX, VALUE_BYTES_MAX
 from protocol.values import arrays, moments
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Container, Iterator, Sequence
-
 
 PLAIN_TYPES: Final = (int, str, bool, float, bytes)
 IGNORED_NAMED_MAX: Final = 100

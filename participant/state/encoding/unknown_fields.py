@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from types import UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
+from typing import Annotated, Any, Final, NamedTuple, Union, get_args, get_origin
 
 import msgspec.inspect as shape
 
@@ -13,9 +14,6 @@ from participant.state.encoding.models import MARKS, aliases_of, class_in, compu
 from participant.state.encoding.records import use_saved_names
 from participant.state.encoding.saved_names import saved_names
 from protocol.prefixes import common_prefix
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
 
 _LISTED_MAX: Final = 12
 _NAME_CHARS_MAX: Final = 60

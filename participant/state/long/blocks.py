@@ -6,15 +6,13 @@ An item of a dict is a key with its value. Unchanged blocks need not be encoded,
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import accumulate
 from operator import add
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 BLOCK_ITEMS: Final = 32
 """Most items in one block. An epoch writes the whole block of an item that has changed."""

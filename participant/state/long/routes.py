@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from copy import copy
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import msgspec.inspect as shape
@@ -19,10 +19,7 @@ from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.records import declared_type
 from participant.state.encoding.schema import Schema
 from participant.state.long.blocks import size_of
-from participant.state.long.split import container_of, entries
-
-if TYPE_CHECKING:
-    from participant.state.long.split import Path
+from participant.state.long.split import Path, container_of, entries
 
 PART_BYTES_MIN: Final = 4 * 1024
 """A shorter list stays in the shell."""

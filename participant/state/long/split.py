@@ -5,7 +5,8 @@ Blocks are small msgpack arrays or maps. A *path* is the sequence of encoded map
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -19,9 +20,6 @@ from participant.state.long.blocks import (
     split_items,
 )
 from participant.state.long.edits import Edit, edited, edits_between
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
 
 Path: TypeAlias = tuple[bytes, ...]
 

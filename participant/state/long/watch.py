@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 import enum
 import gc
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import chain, islice, repeat
 from operator import is_, length_hint
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
@@ -16,9 +17,6 @@ import msgspec
 from participant.state.encoding.exact import LEAVES
 from participant.state.encoding.models import is_pydantic
 from protocol.values import arrays
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
 
 _IMMUTABLE: Final = frozenset(LEAVES.values()) - {bytearray}
 _SIZED: Final = frozenset({list, dict, set})

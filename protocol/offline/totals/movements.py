@@ -14,12 +14,10 @@ What the epoch cannot tell is a *doubt*. `protocol.offline.totals.shares` finds 
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from collections.abc import Iterator
+from typing import Final, Literal, NamedTuple
 
 import msgspec
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 Part = Literal["on_the_way", "in_open_turns", "in_dead_letters"]
 DOUBTS_MAX: Final = 100

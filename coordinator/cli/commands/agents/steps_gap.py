@@ -6,18 +6,15 @@ A gap is a period whose step records may be lost, for example after a restore fr
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.id_prefixes import pages_of
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.steps_bulk import settle_rows
 from coordinator.cli.display.output import field, items, listed, note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _POLL_SECONDS: Final = 0.5
 _POLLS_MAX: Final = 30

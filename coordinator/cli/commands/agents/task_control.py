@@ -7,21 +7,17 @@ import secrets
 import shlex
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
 from coordinator.cli.commands.agents.task_bulk import act_on_many, bulk_options, selection_of
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.display.task_status import print_status, progress_display, progress_text
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.previews import send_as_seen, send_unasked, show
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
-    from coordinator.cli.previews import Preview
+from coordinator.cli.previews import Preview, send_as_seen, send_unasked, show
 
 _POLL_SECONDS: Final = 2.0
 """How often `wait` updates its progress. The response comes at once when the task finishes."""

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.steps import DECISION_SECONDS, warn_unanswered
 from coordinator.cli.display.output import items, note, plural, print_json, print_pairs, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.previews import send_as_seen
 from protocol.control.blocked_turns import CAUSES, TURNS_PER_DECISION_MAX, WHY_CHARS_MAX, without_particulars
 from protocol.limits import CONSULT_ROWS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from coordinator.cli.arguments.settings import Session
-
 
 _CAUSES_SHOWN_MAX: Final = 50
 _AGENTS_SHOWN_MAX: Final = 3

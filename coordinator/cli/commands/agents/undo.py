@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import note, print_json, safe, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.previews import seen_option, send_as_seen
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 COMMAND_SECONDS: Final = 130.0
 

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import json
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
 from protocol.prefixes import common_prefix
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _LINES: Final = 200
 _CHARACTERS: Final = 100

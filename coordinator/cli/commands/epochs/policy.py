@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION, SIZE, SettingKind
 from coordinator.cli.arguments.retention import describe_retention, given_rules, keep_options
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.operations.cluster import policy_line
 from coordinator.cli.display.output import format_duration, plural, print_json, print_pairs, say, size
 from coordinator.cli.exits import Failure
 from protocol.limits import CONCURRENT_EPOCHS_MAX
 from protocol.settings import read_number
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _PERCENT = SettingKind("percent", lambda name, value: read_number(name, str(value).replace("%", "")))
 _SETTINGS_OF = {

@@ -5,18 +5,14 @@ Names are in the ledger, so only the coordinators know them. Commands that read 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.parameter_types import EPOCH, SAVEPOINT, is_savepoint_name
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import field, items, listed, print_json, say
 from coordinator.cli.exits import Exit, Failure
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
-
 
 _HOW_TO_FREE = "choose another name, or remove this one first: `cleancut epoch unpin {}`"
 

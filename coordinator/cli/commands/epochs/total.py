@@ -6,19 +6,16 @@ import importlib
 import sys
 from contextlib import redirect_stdout, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.parameter_types import EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.commands.agents.search import note_if_last_epoch, request_page
 from coordinator.cli.display.output import note, plural, print_json, print_pairs
 from coordinator.cli.exits import Exit, Failure
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _TOTALS: Final = "participant.clients.totals"
 """Loaded by name, because the two packages do not import each other."""

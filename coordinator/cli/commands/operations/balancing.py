@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import items, listed, note, plural, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.ids import participant_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from coordinator.cli.arguments.settings import Session
 
 _RETRY_SECONDS: Final = 5.0
 """Long, because each refused request is a warning in the leader's log and an entry in the audit log."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.operations.balancing import drain, rebalance, undrain
 from coordinator.cli.display.alerts import alerts_line, print_alerts
 from coordinator.cli.display.output import (
@@ -25,10 +25,6 @@ from coordinator.cli.display.sources import source_lines
 from coordinator.restart_estimate import describe_restart
 from protocol.control.work import describe_needs, describe_work
 from protocol.ids import participant_id
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
-
 
 _fresh_option = click.option(
     "--fresh", is_flag=True, help="Fail instead of showing possibly stale data when there is no quorum."

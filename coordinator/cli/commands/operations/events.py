@@ -8,20 +8,16 @@ from __future__ import annotations
 
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import field, format_time, note, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.client import ROUND_PAUSE_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from coordinator.cli.arguments.settings import Session
 
 EVENT_BYTES_MAX = 1 << 20
 

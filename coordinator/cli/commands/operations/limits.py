@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import format_duration, items, note, print_json, print_table, say
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _USE_OF: Final = {"concurrency": "running", "rate": "requests", "tokens": "tokens"}
 

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.sources import SKIP_TYPE
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 
 @click.group(invoke_without_command=True)

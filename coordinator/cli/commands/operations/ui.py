@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
+from coordinator.cli.arguments.settings import Session, pass_session
 
 PORT: Final = 7480
 

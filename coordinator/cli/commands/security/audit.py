@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.parameter_types import SINCE
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import field, format_time, items, listed, note, plural, print_json, print_table, say
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 
 @click.command()

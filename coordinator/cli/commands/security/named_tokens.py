@@ -5,23 +5,19 @@ from __future__ import annotations
 import os
 import re
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from coordinator.cli.arguments.parameter_types import DURATION
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.security.certificates import renew_folder
 from coordinator.cli.display.output import format_time, items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.settings import read_text_file
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from coordinator.cli.arguments.settings import Session
 
 _OUT = click.option(
     "--out", type=click.Path(path_type=Path), help="File to create (mode 600). Default: standard output."

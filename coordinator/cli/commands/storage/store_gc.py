@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
 from coordinator.cli.arguments.retention import given_rules, keep_options
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import listed, plural, print_json, say, size
 from coordinator.cli.display.store_versions import note_earlier_versions
-
-if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
 
 _WAIT_SECONDS: Final = 3_610.0
 

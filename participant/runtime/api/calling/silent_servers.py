@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
+from typing import Final
 
 _QUIET_SECONDS: Final = 0.75
 _PATIENCE_SECONDS: Final = 1.0

@@ -8,10 +8,8 @@ They stay excused while the agent works them off. Otherwise the source would pau
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping
+from typing import Final
 
 SAMPLE_NS: Final = 500_000_000
 

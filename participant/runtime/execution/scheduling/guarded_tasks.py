@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 from weakref import WeakSet
 
 from participant.agents.context import Context
@@ -30,16 +30,11 @@ from participant.runtime.execution.replay.loop_hooks import (
 )
 from participant.runtime.shared.user_code.default_pool import restore_default_pool, split_default_pool
 from participant.runtime.shared.user_code.exits import EXITS, contained
-from participant.runtime.shared.user_code.watch import WATCH
+from participant.runtime.shared.user_code.watch import WATCH, Watch
 from participant.state.fields import TURN_CONTEXT
 from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
 from protocol.system.open_files import reserve_for_imports
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from participant.runtime.shared.user_code.watch import Watch
 
 
 class LoopGuard:

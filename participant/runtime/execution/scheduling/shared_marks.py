@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from participant.agents.failures.deaths import RUNNING, CrashMark, CrashRecords
 from participant.runtime.persistence.disk.marks import Slot
 from protocol.errors import SnapshotError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 log = logging.getLogger("cleancut.participant.turns")
 

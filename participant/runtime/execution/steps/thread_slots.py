@@ -12,18 +12,13 @@ import asyncio
 import contextvars
 import logging
 import os
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.admission.fair_queue import FairQueue, Flow
 from participant.runtime.base.threads import DaemonThreads
 from protocol.limits import STEP_THREADS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from participant.agents.admission.fair_queue import Flow
-
 
 log = logging.getLogger("cleancut.participant.steps")
 

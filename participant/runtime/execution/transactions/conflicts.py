@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import random
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from protocol.backoff import Backoff
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
 
 _POSTGRESQL_CONFLICTS: Final = frozenset({"40001", "40P01"})
 """``serialization_failure`` and ``deadlock_detected``."""

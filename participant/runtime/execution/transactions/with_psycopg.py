@@ -5,13 +5,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from participant.runtime.execution.transactions.databases import Database, Slots, Transaction, resolved
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 _CONNECTIONS_MAX: Final = 10
 """For a bare URL. Hundreds of steps may run at once, and PostgreSQL accepts 100 connections by default."""

@@ -8,14 +8,12 @@ import subprocess
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
 from participant.runtime.network.connection import watchdog
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 log = logging.getLogger("cleancut.participant.loop")
 

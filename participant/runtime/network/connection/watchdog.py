@@ -17,10 +17,8 @@ import signal
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Final, TypedDict
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from collections.abc import Sequence
+from typing import Final, TypedDict
 
 NOTIFY_SECONDS: Final = 0.3
 """Interval between notifications. Well below the one-second grace period after a closed connection."""

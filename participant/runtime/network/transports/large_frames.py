@@ -11,15 +11,13 @@ import math
 import socket
 import struct
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from protocol.channels.frames import items_of
 from protocol.limits import CHANNEL_WINDOW_BYTES, FRAME_BYTES_MAX, KIB, MIB
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PIECE: Final = b"CLCP"
 _HEADER: Final = struct.Struct(">4sII")

@@ -9,13 +9,11 @@ import asyncio
 import ipaddress
 import logging
 import socket
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from participant.runtime.base.threads import in_thread
 from protocol.system.loopback import is_loopback
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 log = logging.getLogger("cleancut.participant.websocket")
 

@@ -7,13 +7,11 @@ process, so a misconfigured start leaves no mark.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from protocol.errors import ConfigError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
 
 FOLDER_REMEDY: Final = "give each cluster a local= of its own. If the other one no longer exists, delete this folder"
 

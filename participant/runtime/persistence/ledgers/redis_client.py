@@ -5,16 +5,14 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+from collections.abc import Awaitable, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 from protocol.advice import install_command
 from protocol.errors import ConfigError, StoreError, Unreachable, printable
 from protocol.system.descriptors import keep_from_children
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Sequence
 
 log = logging.getLogger("cleancut.participant.steps")
 

@@ -9,8 +9,9 @@ A *lane* is the handler or one of its asyncio tasks, with a name that stays the 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from participant.agents.replay.lanes import LANE, NO_LANE
 from participant.agents.steps.nested import InnerContext
@@ -18,9 +19,6 @@ from participant.agents.steps.rules import IN_STEP, INNER
 from participant.runtime.base.asyncio_internals import default_executor
 from participant.runtime.base.pool_internals import is_asyncio_default
 from participant.state.fields import TURN_CONTEXT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def split_default_pool(loop: asyncio.AbstractEventLoop) -> None:

@@ -11,10 +11,8 @@ import signal
 import threading
 import traceback
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from types import FrameType
+from types import FrameType
+from typing import Final
 
 
 class ExitCalled(RuntimeError):

@@ -5,12 +5,9 @@ The state is persisted, so that the next process blames a crash only on turns th
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
+from typing import Final
 
 WATCH: Final[ContextVar[Watch | None]] = ContextVar("cleancut watch", default=None)
 """The watch of the turn to which the current task belongs."""

@@ -7,7 +7,8 @@ import contextlib
 import logging
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Final, cast
+from collections.abc import Callable
+from typing import Final, cast
 
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Protocol, Side, State
@@ -16,9 +17,6 @@ from participant.runtime.base.pings import Pings
 from participant.runtime.network.transports.websocket.closing import ABNORMAL, NORMAL, UNSUPPORTED_DATA, Closed
 from protocol.limits import HTTP_HEAD_BYTES_MAX, KIB, MIB
 from protocol.system.slow_links import NOTIFY_SECONDS, PIECE_BYTES_MIN
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 CLOSE_SECONDS: Final = 1.0
 _FRAGMENT_BYTES: Final = 2 * MIB
