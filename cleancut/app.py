@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from coordinator.cli.display.output import note
@@ -17,8 +17,6 @@ from participant.sources import Source
 from protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from coordinator.cli.exits import Failure
 
 

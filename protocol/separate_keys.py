@@ -18,14 +18,13 @@ import msgspec
 from blake3 import blake3
 
 from protocol.errors import ConfigError
-from protocol.keys import ClusterKeys, is_named, is_signed, sign
+from protocol.keys import ClusterKeys, Role, is_named, is_signed, sign
 from protocol.settings import decode_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from protocol.ids import ChannelId, ParticipantId
-    from protocol.keys import Role
 
 KEY_NAME: Final = "participant.key"
 _DIGEST_BYTES: Final = 32

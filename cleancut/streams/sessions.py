@@ -6,14 +6,12 @@ removed. The broker drops messages without notice when it loses a session, or wh
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from cleancut.streams.driver import log
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from participant.sources import SourceHost
 
 _PAUSE_SECONDS: Final = 1.0

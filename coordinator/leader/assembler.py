@@ -41,14 +41,13 @@ from protocol.ids import ParticipantId, TopologyVersion
 from protocol.keys import ClusterKeys
 from protocol.limits import SNAPSHOT_OBJECT_BYTES_MAX
 from protocol.members import Member
-from protocol.ports import distant, map_parallel
+from protocol.ports import ObjectStore, distant, map_parallel
 from protocol.shards import NO_SHARDS
 from protocol.snapshot.cut import Violation
 from protocol.snapshot.topology import Topology
 
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord, LedgerState
-    from protocol.ports import ObjectStore
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

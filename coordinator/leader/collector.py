@@ -28,11 +28,11 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from coordinator.leader.collector_jobs import Delete, Failed, Garbage, Job, Listed, ListStore, Mark, Repack
-from coordinator.leader.events import CollectRequested, ReadmitRequested, RoundEnded, RunJob
+from coordinator.leader.events import CollectRequested, JobEnded, ReadmitRequested, RetentionChanged, RoundEnded, RunJob
 from coordinator.leader.needed_epochs import held
 from coordinator.ledger.commands import RetainCommand, RetireCommand
 from coordinator.ledger.records import COMMITTED, SEALED, STARTED
-from coordinator.retention import wanted
+from coordinator.retention import Retention, wanted
 from protocol.epochs.digests import epoch_of_key, manifest_key, pack_key
 from protocol.history.compaction import CompactionJob
 from protocol.ids import Instant
@@ -42,9 +42,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from coordinator.leader.context import LeaderContext
-    from coordinator.leader.events import JobEnded, RetentionChanged
     from coordinator.ledger import Result
-    from coordinator.retention import Retention
 
 _SECOND: Final = 1_000_000_000
 COMPACT_EVERY = 8

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coordinator.leader.ages import Ages
-from coordinator.leader.events import Answer, CloseConnection, Send
+from coordinator.leader.ages import Ages, Spacing
+from coordinator.leader.events import Answer, CloseConnection, Effect, EpochTriggered, RestoreRequested, Send
 from coordinator.leader.leases import Leases
-from coordinator.leader.proposals import Proposals
-from coordinator.ledger import AbortCommand, MarkLostCommand, RollbackCommand
+from coordinator.leader.proposals import Proposals, Slot
+from coordinator.ledger import AbortCommand, Command, Ledger, MarkLostCommand, RollbackCommand
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.leader.ages import Spacing
-    from coordinator.leader.events import Effect, EpochTriggered, RestoreRequested
-    from coordinator.leader.proposals import Slot
-    from coordinator.ledger import Command, Ledger
     from protocol.control.messages import FromLeader
 
 

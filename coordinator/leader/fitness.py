@@ -18,19 +18,17 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from coordinator.leader.events import Probe
+from coordinator.leader.events import Probe, Probed
 from coordinator.leader.leases import Lease
 from coordinator.leader.probing import has_port
 from protocol.channels.addresses import without_key
-from protocol.control.alerts import DATABASE_UNAVAILABLE, UNREACHABLE_PEER
+from protocol.control.alerts import DATABASE_UNAVAILABLE, UNREACHABLE_PEER, Alerts
 from protocol.limits import HEARTBEAT_NS, NEIGHBOURS, SEAT_NS, SUSPECT_NS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from coordinator.leader.context import LeaderContext
-    from coordinator.leader.events import Probed
-    from protocol.control.alerts import Alerts
     from protocol.control.messages import Register
     from protocol.ids import Instant
 

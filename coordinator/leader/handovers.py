@@ -41,8 +41,8 @@ from coordinator.ledger.commands import (
 )
 from coordinator.ledger.handovers import share_of, undeclared
 from coordinator.ledger.records import MEMBER
-from protocol.control.alerts import MISSING_AGENT
-from protocol.control.messages import HandOver, Resume
+from protocol.control.alerts import MISSING_AGENT, Alerts
+from protocol.control.messages import HandOver, Release, Resume, ResumeReady, Suspend
 from protocol.epochs.suspension import SuspendedPart
 from protocol.ids import AGENT_PATTERN, Instant
 from protocol.limits import ALERTS_LISTED_MAX, COMMAND_BYTES_MAX, MOVED_WAIT_NS, RESUME_RETRY_NS, UNDECLARED_NS
@@ -54,8 +54,6 @@ if TYPE_CHECKING:
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.leases import Lease
     from coordinator.ledger import ParticipantRecord
-    from protocol.control.alerts import Alerts
-    from protocol.control.messages import Release, ResumeReady, Suspend
 
 _ORDINARY_MOVE_NS: Final = 15_000_000_000
 """Agents that are suspended for longer raise an alert, even if a host is there."""

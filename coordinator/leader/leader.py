@@ -95,7 +95,7 @@ from coordinator.ledger import (
     StartCommand,
     UnpinCommand,
 )
-from coordinator.ledger.commands import CordonCommand, RetainCommand, sentence
+from coordinator.ledger.commands import CordonCommand, Purpose, RetainCommand, sentence
 from coordinator.ledger.records import SEALED, STARTED
 from coordinator.policy import (
     PolicySettings,
@@ -128,6 +128,7 @@ from protocol.control.messages import (
     StandInFailed,
     StreamBroken,
     Suspend,
+    ToCoordinator,
     TopologyAccepted,
     UsedKinds,
 )
@@ -140,9 +141,7 @@ if TYPE_CHECKING:
     from coordinator.leader.leases import Lease
     from coordinator.leader.limits.allocator import Allocator
     from coordinator.leader.proposals import Proposal
-    from coordinator.ledger.commands import Purpose
     from coordinator.ledger.results import Result
-    from protocol.control.messages import ToCoordinator
 
 _MS: Final = 1_000_000
 _RETRY_PAUSE_NS: Final = 200 * _MS

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.control.alerts import DATABASE_UNAVAILABLE, DISK_FULL, OPEN_FILES, UNREACHABLE_PEER
+from protocol.control.alerts import DATABASE_UNAVAILABLE, DISK_FULL, OPEN_FILES, UNREACHABLE_PEER, Alerts
 from protocol.control.lease import LeaseRule
 from protocol.control.load import LoadReport
 from protocol.control.permits import LimitBacklog
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from coordinator.ledger import Ledger, TopologyRecord
-    from protocol.control.alerts import Alerts
 
 _DELAYING_ALERTS: Final = frozenset({UNREACHABLE_PEER, DATABASE_UNAVAILABLE, DISK_FULL, OPEN_FILES})
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from coordinator.leader.load_plan import HostLoad, Move, gain, plan_moves
 from coordinator.ledger.commands import ReserveCommand
-from protocol.control.load import WINDOW_NS
+from protocol.control.load import WINDOW_NS, LoadReport
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.leases import Lease
-    from protocol.control.load import LoadReport
 
 _SKEW_MAX: Final = 1.25
 """The policy tolerates a host with this multiple of the mean load."""

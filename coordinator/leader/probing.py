@@ -18,7 +18,7 @@ from __future__ import annotations
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING
 
-from coordinator.leader.events import Probe
+from coordinator.leader.events import Probe, Probed
 from protocol.backoff import Backoff
 from protocol.ids import Instant
 from protocol.limits import LEASE_NS, PROBE_PAUSE_NS, RECONNECT_NS, SUSPECT_NS
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from coordinator.leader.context import LeaderContext
-    from coordinator.leader.events import Probed
     from coordinator.leader.leases import Lease
 
 

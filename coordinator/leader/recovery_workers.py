@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from coordinator.ledger import ParticipantRecord
+from coordinator.ledger import EpochRecord, ParticipantRecord, RollbackRecord
 from coordinator.ledger.commands import sentence
 from coordinator.ledger.records import RESTORING
-from protocol.control.messages import NewMember, StandIn
+from protocol.control.messages import NewMember, Register, StandIn, StandInFailed
 from protocol.ids import Instant
 
 if TYPE_CHECKING:
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.leader.leases import Lease
-    from coordinator.ledger import EpochRecord, RollbackRecord
-    from protocol.control.messages import Register, StandInFailed
 
 RECOVERY_RETRY_NS: Final = 2_000_000_000
 """The delay after a recovery worker has failed or was lost."""

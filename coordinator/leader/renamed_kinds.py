@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from protocol.control.catalogs import NO_TRAITS, kind_traits
-from protocol.control.messages import AskUsedKinds
+from protocol.control.catalogs import NO_TRAITS, Traits, kind_traits
+from protocol.control.messages import AskUsedKinds, Register, UsedKinds
 from protocol.limits import SUSPECT_NS
 
 if TYPE_CHECKING:
@@ -29,8 +29,6 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.ledger.records import LedgerState, ParticipantRecord
-    from protocol.control.catalogs import Traits
-    from protocol.control.messages import Register, UsedKinds
     from protocol.ids import Instant
 
 _ANSWER_NS: Final = 5 * SUSPECT_NS

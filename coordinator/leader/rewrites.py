@@ -16,12 +16,11 @@ from typing import TYPE_CHECKING, Final
 from coordinator.leader.ages import epoch_started
 from coordinator.ledger.records import FULL_PREFIX
 from protocol.control.alerts import FULL_EPOCH_OVERDUE, Alert
-from protocol.control.messages import CheckObjects, PrepareFull
+from protocol.control.messages import CheckObjects, FullPrepared, PrepareFull
 from protocol.ids import Instant
 
 if TYPE_CHECKING:
     from coordinator.leader.context import LeaderContext
-    from protocol.control.messages import FullPrepared
 
 SCHEDULED: Final = f"{FULL_PREFIX}scheduled"
 RETRY_NS: Final = 600 * 10**9

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from coordinator.ledger.commands import VerdictCommand, sentence
 from coordinator.ledger.rules import awaiting_verdict
-from protocol.control.messages import AskRule, OutputsCleared
-from protocol.control.rules import HELD, UNKNOWN
+from protocol.control.messages import AskRule, OutputsCleared, RuleAnswered
+from protocol.control.rules import HELD, UNKNOWN, Clearance
 from protocol.ids import Instant
 from protocol.limits import RULE_AGAIN_NS, RULE_BACKLOG_MAX
 
@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.ledger.records import RuleRecord
-    from protocol.control.messages import RuleAnswered
-    from protocol.control.rules import Clearance
 
 
 class _Request(NamedTuple):

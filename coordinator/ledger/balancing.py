@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
-from coordinator.ledger.records import MEMBER
+from coordinator.ledger.records import MEMBER, LedgerState, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from protocol.shards import NO_SHARDS
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import CordonCommand, ReserveCommand
     from coordinator.ledger.participants import Participants
-    from coordinator.ledger.records import LedgerState, ParticipantRecord
 
 
 def cordon(state: LedgerState, participants: Participants, command: CordonCommand) -> Result:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import UNSET
 
-from coordinator.ledger.records import MEMBER
+from coordinator.ledger.records import MEMBER, EpochRecord, LedgerState, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import record_former_host
 from protocol.epochs.suspension import SuspendedPart
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     )
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.participants import Participants
-    from coordinator.ledger.records import EpochRecord, LedgerState, ParticipantRecord
 
 
 def share_of(part: SuspendedPart, record: ParticipantRecord, *, adopt: bool) -> tuple[str, ...]:

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordinator.ledger.records import KeyRecord
+from coordinator.ledger.records import KeyRecord, LedgerState
 from coordinator.ledger.results import Result, no, yes
 from protocol.tokens import KEYS_MAX, LIFETIME_MS_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import GrantCommand, RevokeCommand
-    from coordinator.ledger.records import LedgerState
 
 
 class Keys:

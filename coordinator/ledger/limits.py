@@ -6,14 +6,13 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from coordinator.ledger.records import LimitRecord
+from coordinator.ledger.records import LedgerState, LimitRecord
 from coordinator.ledger.results import Result, no, yes
 from protocol.control.permits import Quota
 from protocol.limits import LIMITS_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ChangeLimitCommand, DefineLimitCommand, RecordUsageCommand
-    from coordinator.ledger.records import LedgerState
 
 
 def define_limit(state: LedgerState, command: DefineLimitCommand) -> Result:

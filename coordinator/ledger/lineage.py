@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordinator.ledger.records import COMMITTED
+from coordinator.ledger.records import COMMITTED, LedgerState, RollbackRecord
 from protocol.limits import UNDONE_CALLS_ALERT_NS
 from protocol.restore.ancestry import Ancestry, Named, RecentRollback
 from protocol.restore.former_hosts import elsewhere
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from coordinator.ledger.commands import RollbackCommand
-    from coordinator.ledger.records import LedgerState, RollbackRecord
 
 
 class Lineage:

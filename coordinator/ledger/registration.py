@@ -22,21 +22,18 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from coordinator.ledger.commands import RegisterStandbyCommand
-from coordinator.ledger.records import JOINING, LOST, MEMBER, AnnouncedRecord, ParticipantRecord
+from coordinator.ledger.commands import AnnounceCommand, RegisterCommand, RegisterStandbyCommand
+from coordinator.ledger.records import JOINING, LOST, MEMBER, AnnouncedRecord, LedgerState, ParticipantRecord
 from coordinator.ledger.results import Result, no, yes
 from coordinator.ledger.shards import placed_shards
-from protocol.channels.resumption import describe_unfit, lineage_of
+from protocol.channels.resumption import Resumption, describe_unfit, lineage_of
 from protocol.limits import AGENTS_PER_PARTICIPANT_MAX, ANNOUNCED_MAX, PARTICIPANTS_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from coordinator.ledger.commands import AnnounceCommand, RegisterCommand
     from coordinator.ledger.lineage import Lineage
     from coordinator.ledger.participants import Participants
-    from coordinator.ledger.records import LedgerState
-    from protocol.channels.resumption import Resumption
 
 
 class Registration:

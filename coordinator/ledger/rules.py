@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from coordinator.ledger.records import RuleRecord, SavepointRecord, VerdictSpan
+from coordinator.ledger.records import LedgerState, RuleRecord, SavepointRecord, VerdictSpan
 from coordinator.ledger.results import Result, no, yes
 from protocol.control.quantities import TOTALS_KEPT_MAX, quantity_of
 from protocol.control.rules import BROKEN, HELD, UNKNOWN, Clearance, VerdictState, savepoint_of
@@ -27,7 +27,6 @@ from protocol.limits import RULE_BACKLOG_MAX, RULE_SPANS_MAX, RULES_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import ForgetRuleCommand, OverruleCommand, RegisterCommand, VerdictCommand
-    from coordinator.ledger.records import LedgerState
     from coordinator.ledger.savepoints import Savepoints
 
 

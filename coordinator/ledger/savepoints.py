@@ -12,14 +12,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coordinator.ledger.records import SavepointRecord
+from coordinator.ledger.records import LedgerState, SavepointRecord
 from coordinator.ledger.results import Result, no, yes
 from protocol.limits import SAVEPOINTS_MAX
 
 if TYPE_CHECKING:
     from coordinator.ledger.commands import PinCommand, UnpinCommand
     from coordinator.ledger.epochs import Epochs
-    from coordinator.ledger.records import LedgerState
 
 
 class Savepoints:

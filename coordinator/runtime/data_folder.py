@@ -10,7 +10,7 @@ import errno
 import fcntl
 import json
 import os
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Self
 
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError
@@ -21,7 +21,6 @@ from protocol.system.reading import read_small
 if TYPE_CHECKING:
     from pathlib import Path
     from types import TracebackType
-    from typing import Self
 
 LOCK_NAME: Final = "lock"
 IDENTITY_NAME: Final = "identity.json"

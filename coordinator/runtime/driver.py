@@ -35,8 +35,10 @@ from coordinator.leader.events import (
     CutAssembled,
     CutRefused,
     Disconnected,
+    Effect,
     EpochTriggered,
     EpochUnreadable,
+    Event,
     FenceFailed,
     FenceRaised,
     ForgetRequested,
@@ -71,13 +73,13 @@ from coordinator.leader.events import (
     TimerFired,
     UnpinRequested,
 )
-from coordinator.leader.fences import read_epoch_from_store
-from coordinator.ledger import SealCommand, encode_command
+from coordinator.leader.fences import Fence, read_epoch_from_store
+from coordinator.ledger import CommandId, Result, SealCommand, encode_command
 from coordinator.runtime.collector.collecting import CollectorRunner
 from coordinator.runtime.participants.connections import CLOSE_ORDERED, ParticipantHub
-from coordinator.runtime.participants.probes import PROBES_MAX, probe, request_liveness
+from coordinator.runtime.participants.probes import PROBES_MAX, ProbeResult, probe, request_liveness
 from coordinator.runtime.unused_kinds import abandoned_kinds, retire_if_unused
-from protocol.control.messages import Register
+from protocol.control.messages import AskTasks, Register, ToCoordinator
 from protocol.epochs.digests import digest, manifest_key, snapshot_key
 from protocol.errors import (
     ConfigError,
@@ -99,16 +101,11 @@ from protocol.system.uptime import uptime_ns
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
-    from coordinator.leader.events import Effect, Event
-    from coordinator.leader.fences import Fence
     from coordinator.leader.leader import Leader
-    from coordinator.ledger import CommandId, Result
     from coordinator.ledger.commands import Purpose, ReadmitCommand
     from coordinator.policy import PolicySettings
     from coordinator.retention import Retention
-    from coordinator.runtime.participants.probes import ProbeResult
     from coordinator.runtime.tasks.service import TaskService
-    from protocol.control.messages import AskTasks, ToCoordinator
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 

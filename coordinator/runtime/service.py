@@ -22,8 +22,8 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import STORE_FENCE, CoordinatorConfig, load_config, parse_address
-from coordinator.ledger import Ledger
+from coordinator.config import STORE_FENCE, Address, CoordinatorConfig, load_config, parse_address
+from coordinator.ledger import EpochRecord, Ledger
 from coordinator.ledger.results import understood
 from coordinator.runtime.api.running import LeaderViews
 from coordinator.runtime.changes import Changes
@@ -45,8 +45,6 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Mapping, Sequence
 
-    from coordinator.config import Address
-    from coordinator.ledger import EpochRecord
     from coordinator.runtime.disasters.traces import StoreEvidence
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.raft.seats import Seat

@@ -16,7 +16,7 @@ from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import RetireKindCommand
 from coordinator.ledger.handovers import unhosted_kinds
 from protocol.envelope import OUTSIDE
-from protocol.epochs.suspension import kept_with
+from protocol.epochs.suspension import SuspendedPart, kept_with
 from protocol.errors import Refused, SnapshotError
 from protocol.shards import Shards
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from coordinator.ledger.results import Result
     from coordinator.runtime.driver import Driver
     from protocol.control.messages import Register
-    from protocol.epochs.suspension import SuspendedPart
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.coordinator")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from participant.agents.calls.answer_types import returned_by
-from participant.agents.messaging.message_types import class_of, nearest
+from participant.agents.messaging.message_types import MessageType, class_of, nearest
 from participant.agents.messaging.requests import is_request_type, reply_type
 from participant.agents.persistence.code_digest import is_application_module
 from participant.agents.versions.catalog import handled_types
@@ -16,7 +16,6 @@ from participant.state.encoding.json_types import JsonTypes
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
-    from participant.agents.messaging.message_types import MessageType
 
 _WORKFLOW_INTERNALS: Final = "participant.workflows.messages"
 

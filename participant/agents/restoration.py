@@ -9,11 +9,10 @@ from blake3 import blake3
 
 from participant.agents.messaging.messages import encode_envelope
 from protocol.envelope import Envelope
-from protocol.ids import MESSAGE_ID_BYTES, AgentId
+from protocol.ids import MESSAGE_ID_BYTES, AgentId, ClusterIdentity
 
 if TYPE_CHECKING:
     from participant.machine.events import Delivery
-    from protocol.ids import ClusterIdentity
 
 
 RESTORED_TYPE = "cleancut.restored"

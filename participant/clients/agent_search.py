@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from copy import copy
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -32,7 +32,10 @@ from protocol.offline.agent_search import (
     CLIENT_BYTES_MAX,
     CLIENT_ROWS_MAX,
     ROWS_MAX,
+    AgentQuery,
+    FoundPage,
     MatchingAgent,
+    UnreadableAgent,
     parse_order,
     parse_paths,
     read_query,
@@ -40,16 +43,12 @@ from protocol.offline.agent_search import (
 from protocol.offline.field_filter import PartialRecord
 from protocol.offline.field_values import UnreadableField, item_of, without_marks
 from protocol.offline.reader import shown
-from protocol.offline.search_order import Ranking
+from protocol.offline.search_order import Order, Ranking
 from protocol.values.field_types import NIL, FieldType
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from participant.clients.backend import Backend
-    from protocol.offline.agent_search import AgentQuery, FoundPage, UnreadableAgent
     from protocol.offline.field_paths import FieldPath
-    from protocol.offline.search_order import Order
 
 
 class Decoded(NamedTuple):

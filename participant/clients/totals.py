@@ -11,19 +11,17 @@ import msgspec
 from msgspec.structs import replace
 
 from participant.agents.steps.rules import nanoseconds
-from participant.rules.quantity import checked_quantity, uncertain
+from participant.rules.quantity import Quantity, Total, checked_quantity, uncertain
 from participant.rules.tally import Tally
 from participant.runtime.api.calling.api_link import NOT_REACHED, UNKNOWN_OUTCOME
 from participant.runtime.base.threads import in_thread
 from protocol.errors import Refused
-from protocol.offline.totals.pages import SharesPage, decode_details, read_shares_query
+from protocol.offline.totals.pages import SharesPage, SharesQuery, decode_details, read_shares_query
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.clients.backend import Backend
-    from participant.rules.quantity import Quantity, Total
-    from protocol.offline.totals.pages import SharesQuery
 
 
 class _Reading:

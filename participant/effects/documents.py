@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.effects.entries import LEFT_OVER, Entry, Kind, State, shown_call
-from participant.effects.parked import attempt_of
+from participant.effects.parked import Parked, attempt_of
 from protocol.control.operator_requests import CLAIMED, DIVERGED, IN_DOUBT, OPEN, UNDER_WAY, Cursor
 from protocol.epochs.contents import decode_value
 from protocol.epochs.course import without_course
@@ -19,7 +19,6 @@ from protocol.offline.reader import shown
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Mapping
 
-    from participant.effects.parked import Parked
     from protocol.epochs.sleeping_turns import SleepingQuestion, SleepingTurn
 
 NS_PER_MS: Final = 1_000_000

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.effects.entries import Kind
+from participant.effects.entries import Entry, Kind
 from protocol.restore.leaving_out import token_digest
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
 
 

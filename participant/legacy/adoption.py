@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from participant.agents.steps.identify import EXACT, BoundValues, Reading
 from participant.agents.steps.identity import UNREADABLE, Identity, Match, compare, compare_values
 from participant.agents.steps.record_index import identity_digests
-from participant.agents.steps.rules import StepCall
+from participant.agents.steps.rules import Call, StepCall
 from participant.agents.steps.verdicts import Difference, difference_of
 from participant.effects.entries import intent_digest
 
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from participant.agents.replay.history import RecordedCall, ReplayHistory, Traits
     from participant.agents.steps.matching import Matcher
-    from participant.agents.steps.rules import Call
     from protocol.epochs.journal import Position
 
 LEVEL_0: Final = Reading(compares_objects=False, compares_uuids=False)

@@ -17,12 +17,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.parts import PartName, RecordRun, WriterId
-from participant.logs.recovery import newest_first
-from participant.logs.segment import CorruptLog, array_header, ordinal_of, read_batches
-from participant.runtime.persistence.disk.folder import OWNER_NAME, store_error
+from participant.logs.recovery import LogIdentity, newest_first
+from participant.logs.segment import Batch, CorruptLog, array_header, ordinal_of, read_batches
+from participant.runtime.persistence.disk.folder import OWNER_NAME, LocalFolder, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles, input_segment_bytes
 from protocol.errors import StoreError
-from protocol.system.files import FolderFiles
+from protocol.system.files import Files, FolderFiles
 from protocol.system.folder import COPIED_NAME, LOG_NAME, OLD_LOG_NAMES
 from protocol.system.fsync import sync
 
@@ -30,10 +30,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from participant.logs.recovery import LogIdentity
-    from participant.logs.segment import Batch
-    from participant.runtime.persistence.disk.folder import LocalFolder
-    from protocol.system.files import Files
 
 log = logging.getLogger("cleancut.participant.log")
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.before_commit import from_entry, standing_in
-from participant.agents.replay.history import Standing
+from participant.agents.replay.history import ReplayHistory, Standing
 from participant.effects.entries import Kind
 from protocol.calls import CALL, decode_note
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.replay.earlier import EarlierRuns
-    from participant.agents.replay.history import ReplayHistory
     from protocol.epochs.journal import FinishedStep
 
 _OLD_RECORDS: Final = b"cleancut adopted records"

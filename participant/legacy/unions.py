@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from participant.state.encoding.ambiguity import FirstMember, Naming, read_by
 from participant.state.warn_once import warn_once
-from protocol.control.catalogs import declared_states
+from protocol.control.catalogs import Catalog, declared_states
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.persistence.migrations import SavedField
     from participant.state.history import Cell
-    from protocol.control.catalogs import Catalog
     from protocol.values.field_types import DeclaredState, FieldType
 
 FieldNames: TypeAlias = dict[tuple[str, int], set[str]]

@@ -11,12 +11,11 @@ from typing import TYPE_CHECKING, Protocol
 import msgspec
 
 from participant.agents.hosting.host import decode_envelope
-from participant.logs.inputs import InputRecord, TokensRecord, decode_records, encode_record
+from participant.logs.inputs import InputRecord, LogRecord, TokensRecord, decode_records, encode_record
 from participant.logs.segment import array_header
 from protocol.sources import RECEIVED_TYPE
 
 if TYPE_CHECKING:
-    from participant.logs.inputs import LogRecord
     from participant.logs.parts import RecordRun
     from protocol.agent_selection import AgentSelection
 

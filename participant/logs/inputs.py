@@ -34,10 +34,10 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 import msgspec
 from blake3 import blake3
 
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.key_runs import KEY_BIT, NO_DIGEST
 from protocol.errors import LimitExceeded, ObjectCorrupt, RecoveryError, Refused, not_a_string
-from protocol.ids import MESSAGE_ID_BYTES, MessageId
+from protocol.ids import MESSAGE_ID_BYTES, ClusterIdentity, MessageId
 from protocol.limits import TOKEN_CHARS_MAX
 
 if TYPE_CHECKING:
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from participant.agents.messaging.messages import MessageRegistry
     from participant.agents.versions.policy import MessageVersions
     from participant.logs.segment import Batch
-    from protocol.envelope import Envelope
-    from protocol.ids import ClusterIdentity
     from protocol.restore.ancestry import Ancestry
 
 TOKENS_KEPT: Final = 100_000

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import encode_envelope
-from participant.logs.inputs import InputRecord, JoinRecord, MarkRecord, TokensRecord
+from participant.logs.inputs import InputRecord, JoinRecord, LogRecord, MarkRecord, TokensRecord
 from protocol.control.alerts import one_line
 from protocol.headers import LEFT_OUT
 from protocol.limits import LEAVE_OUT_TOKENS_MAX, MESSAGE_BYTES_MAX
@@ -29,7 +29,6 @@ from protocol.restore.plan import LaterInput, LaterInputs
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from participant.logs.inputs import LogRecord
     from protocol.envelope import Envelope
     from protocol.restore.ancestry import LeftOut
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.logs.compression import RECORD_BYTES_MIN, decompressed, stored_run
-from participant.logs.encryption import decrypted, encrypted, reencrypted
+from participant.logs.encryption import KeySource, decrypted, encrypted, reencrypted
 from participant.logs.parts import PartName, RecordRun
 from participant.logs.segment import (
     Batch,
@@ -39,7 +39,6 @@ from protocol.limits import LOG_HEADER_BYTES_MAX, LOG_SEGMENTS_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from participant.logs.encryption import KeySource
     from protocol.storage.encrypted import Key
 
 KIND: Final = "log"

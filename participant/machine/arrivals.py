@@ -11,13 +11,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.machine.events import LoadSuspended, ResumeAgents, SendControl
-from protocol.control.messages import ResumeReady
+from participant.machine.events import Effect, LoadSuspended, ResumeAgents, SendControl, SuspendedLoaded
+from protocol.control.messages import Resume, ResumeReady
 
 if TYPE_CHECKING:
-    from participant.machine.events import Effect, SuspendedLoaded
     from participant.machine.router import Router
-    from protocol.control.messages import Resume
 
 
 class Arrivals:

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final, assert_never
 from msgspec.structs import replace
 
 from participant.machine.epochs import LocalEpochs
-from participant.machine.events import DropLocal, KeepLocal, RecordLocal, SendControl
+from participant.machine.events import DropLocal, Effect, KeepLocal, LocalPersisted, RecordLocal, SendControl
 from participant.machine.positions import ChannelPositions
 from protocol.channels.items import encode_marker_item
-from protocol.control.messages import EpochFailed, EpochProgress, LocalReport
-from protocol.ids import Epoch
+from protocol.control.messages import AwaitMarkers, EpochFailed, EpochProgress, LocalReport, StartEpoch
+from protocol.ids import ChannelId, Epoch, Instant
 from protocol.limits import EPOCH_DEADLINE_NS, OPEN_CHANNELS_LISTED
 from protocol.snapshot.chandy_lamport import (
     ChannelClosed,
@@ -39,12 +39,9 @@ from protocol.snapshot.events import ChannelsIdle, MarkerReceived, MarkersNeeded
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from participant.machine.events import Effect, LocalPersisted
     from participant.machine.peers import Peer
     from participant.machine.router import Router
     from participant.machine.streams import Streams
-    from protocol.control.messages import AwaitMarkers, StartEpoch
-    from protocol.ids import ChannelId, Instant
     from protocol.snapshot.chandy_lamport import Effect as SnapshotEffect
     from protocol.snapshot.chandy_lamport import Event as SnapshotEvent
 

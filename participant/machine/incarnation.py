@@ -15,12 +15,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.machine.events import RestoreLocal
-from protocol.control.messages import Restored, RestoreFailed
+from participant.machine.events import LocalNotRestored, LocalRestored, RestoreLocal
+from protocol.control.messages import Restore, Restored, RestoreFailed
 
 if TYPE_CHECKING:
-    from participant.machine.events import LocalNotRestored, LocalRestored
-    from protocol.control.messages import Restore
     from protocol.ids import Session
 
 

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.machine.events import DeliverToAgents, LogReceived
-from protocol.channels.frames import KIND_ACK
+from participant.machine.events import DeliverToAgents, Delivery, Effect, LogReceived
+from protocol.channels.frames import KIND_ACK, FrameHeader
 from protocol.channels.items import (
     ITEM_HEADER_BYTES,
     KIND_MARKER,
@@ -32,11 +32,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from participant.machine.cuts import Cuts
-    from participant.machine.events import Delivery, Effect
     from participant.machine.peers import Peer
     from participant.machine.router import Router
     from participant.machine.streams import Streams
-    from protocol.channels.frames import FrameHeader
     from protocol.ids import Instant
     from protocol.snapshot.chandy_lamport import Event as SnapshotEvent
 

@@ -9,23 +9,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.machine.events import LogSent, SendControl, SendFrame
-from participant.machine.peers import ALL, Peer
+from participant.machine.events import Effect, LogSent, SendControl, SendFrame
+from participant.machine.peers import ALL, ChannelLimits, Peer, ResumedStreams
 from protocol.channels.frames import KIND_ACK, KIND_DATA
 from protocol.channels.items import END_ITEM
 from protocol.channels.resumption import lineage_of, stream_base
 from protocol.control.messages import StreamBroken
 from protocol.errors import RemoteProtocolError
-from protocol.ids import Incarnation, ParticipantId, Session
+from protocol.ids import Incarnation, Instant, ParticipantId, Session
 from protocol.limits import ACK_DELAY_NS
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from participant.machine.events import Effect
-    from participant.machine.peers import ChannelLimits, ResumedStreams
     from protocol.channels.fifo import OutFrame
-    from protocol.ids import Instant
     from protocol.members import Member
     from protocol.snapshot.topology import Topology
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass
 from datetime import date, timedelta
@@ -27,20 +27,16 @@ from participant.state.encoding.serializers import PickleAllowed, unpickle
 from protocol.calls import CALL, UNDO_FIELD, UNDO_PREFIX, decode_note
 from protocol.epochs.contents import decode_value
 from protocol.epochs.journal import SEND, FinishedStep
-from protocol.epochs.manifest import Manifest
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef, Manifest
 from protocol.errors import ConfigError
-from protocol.offline.follower import Follower
+from protocol.offline.follower import FollowedEpoch, Follower
 from protocol.offline.reader import EpochReader
 from protocol.ports import ObjectStore
 from protocol.values.arrays import with_arrays
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
-
     from protocol.envelope import Envelope
-    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
     from protocol.offline.diff import Change
-    from protocol.offline.follower import FollowedEpoch
 
 _NS_PER_SECOND: Final = 1_000_000_000
 _AGENTS_AT_ONCE: Final = 256

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 
 from participant.agents.replay.history import decode_traits
-from participant.effects.entries import Kind, State, effect_token
-from participant.effects.ledger import Known
-from participant.machine.outbox import DELIVERED
+from participant.effects.entries import Entry, Kind, Place, State, effect_token
+from participant.effects.ledger import Claimed, Known
+from participant.machine.outbox import DELIVERED, Receipt
 from participant.sinks.file import FileSink
 from protocol.errors import DryRun
 from protocol.offline.reader import shown
@@ -35,9 +35,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.effects.backend import EffectBackend
-    from participant.effects.entries import Entry, Place
-    from participant.effects.ledger import Claimed
-    from participant.machine.outbox import Receipt
     from participant.sinks.base import Sink, SinkOutput
     from protocol.ids import ClusterIdentity
     from protocol.outputs.output import FencingToken

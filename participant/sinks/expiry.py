@@ -11,12 +11,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from protocol.outputs.sql_fence import ON_MYSQL
+from protocol.outputs.sql_fence import ON_MYSQL, Cursor
 from protocol.restore.ancestry import Ancestry
 
 if TYPE_CHECKING:
     from participant.sinks.tables import Tables
-    from protocol.outputs.sql_fence import Cursor
 
 _TOKENS_PER_ROW: Final = 500
 _ROWS_AT_ONCE: Final = 20

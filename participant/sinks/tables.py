@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING, Final
 
 from participant.machine.outbox import DELIVERED, DUPLICATE, Outcome, Receipt
 from protocol.limits import AGENT_NAME_BYTES_MAX
-from protocol.outputs.sql_fence import DEFAULT_PREFIX, ON_MYSQL, FenceTable
+from protocol.outputs.sql_fence import DEFAULT_PREFIX, ON_MYSQL, Connection, Cursor, FenceTable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from participant.sinks.base import SinkOutput
     from protocol.outputs.output import FencingToken
-    from protocol.outputs.sql_fence import Connection, Cursor
 
 log = logging.getLogger("cleancut.participant.outputs")
 

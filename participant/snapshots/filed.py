@@ -24,25 +24,20 @@ from msgspec.structs import replace
 
 from participant.effects.coverage import MANY
 from participant.snapshots.agents import state_bytes_of
-from participant.snapshots.file_writer import LocalFile, copy_file, grow, kind_and_shard, write_file
-from participant.snapshots.packing import run_to_completion
+from participant.snapshots.file_writer import Growth, LocalFile, copy_file, grow, kind_and_shard, write_file
+from participant.snapshots.packing import Chunk, ChunkWriter, run_to_completion
 from participant.snapshots.sleepers import bounded_ledgers
 from participant.snapshots.table import GONE, PURGED_PER_EPOCH, Record
-from protocol.epochs.manifest import FiledSleepers, SleeperFileRef
-from protocol.epochs.sleeper_files import NEVER, View, entries, find, is_tombstone, tombstone
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FiledSleepers, SleeperFileRef
+from protocol.epochs.sleeper_files import NEVER, FiledAgent, SleeperFile, View, entries, find, is_tombstone, tombstone
 from protocol.limits import LEDGERS_CARRIED_MAX, SLEEPER_FILES_MAX
-from protocol.ports import map_parallel
+from protocol.ports import ObjectStore, map_parallel
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
 
-    from participant.snapshots.file_writer import Growth
-    from participant.snapshots.packing import Chunk, ChunkWriter
     from participant.snapshots.scratch import NewScratch
-    from protocol.epochs.manifest import AgentSnapshot, ChunkRef
-    from protocol.epochs.sleeper_files import FiledAgent, SleeperFile
-    from protocol.ports import ObjectStore
 
 MERGED_AT: Final = 4
 """A file is merged with all newer ones when their combined size is this multiple of its own."""

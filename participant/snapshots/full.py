@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from msgspec.structs import replace
 
 from participant.snapshots.agents import state_bytes_of
-from participant.snapshots.file_writer import FileWriter, grow, kind_and_shard
+from participant.snapshots.file_writer import FileWriter, Growth, grow, kind_and_shard
 from participant.snapshots.filed import FrozenFiles
 from participant.snapshots.sleepers import bounded_ledgers
 from protocol.epochs.documents import agent_refs
-from protocol.epochs.manifest import Shelf, SleeperFileRef
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, Files, Shelf, SleeperFileRef
 from protocol.epochs.sleeper_files import View, entries
 from protocol.limits import MIB
 from protocol.shards import Shards
@@ -26,10 +26,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Generator, Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from participant.snapshots.file_writer import Growth
     from participant.snapshots.packing import ChunkWriter
     from participant.snapshots.scratch import NewScratch
-    from protocol.epochs.manifest import AgentSnapshot, ChunkRef, Files
 
     NewRef: TypeAlias = Callable[[ChunkRef], ChunkRef]
 

@@ -7,10 +7,10 @@ generators that yield after each small step, so that the event loop can run.
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 from zlib import crc32
 
-from participant.snapshots.packing import PIECE_BYTES
+from participant.snapshots.packing import PIECE_BYTES, Chunk, ChunkWriter
 from participant.state.encoding.schema import ENCODER
 from participant.state.forms import container_header
 from protocol.errors import LimitExceeded
@@ -18,9 +18,6 @@ from protocol.limits import CONTENT_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Sequence
-    from typing import TypeAlias
-
-    from participant.snapshots.packing import Chunk, ChunkWriter
 
     Chunks: TypeAlias = tuple[Chunk, ...]
 

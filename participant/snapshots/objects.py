@@ -11,17 +11,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from participant.snapshots.table import ALONE_BYTES
+from participant.snapshots.table import ALONE_BYTES, Table
 from protocol.epochs.digests import digest
-from protocol.epochs.layers import encode_object, layer_frames
+from protocol.epochs.layers import Head, encode_object, layer_frames
 from protocol.errors import LimitExceeded
 from protocol.limits import KIB, SNAPSHOT_OBJECT_BYTES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from participant.snapshots.table import Table
-    from protocol.epochs.layers import Head
     from protocol.epochs.manifest import LocalSnapshot
 
 _ENTRY_BYTES: Final = 16

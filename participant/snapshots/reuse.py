@@ -18,7 +18,7 @@ from participant.snapshots.segments import BlocksPlan, KeyedPlan, SavedCell
 from participant.state.encoding.serializers import pickler
 from participant.state.keyed_state import DecodedSegments, KeyedState
 from participant.state.long.blocks import Blocks, container_header, into_blocks, size_of, split_items
-from participant.state.long.split import Split, container_of, joined
+from participant.state.long.split import Path, Split, container_of, joined
 from participant.state.long.values import LongCell
 from protocol.limits import SEGMENT_TARGET_BYTES
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.agents.persistence.migrations import SavedField
-    from participant.state.long.split import Path
     from protocol.epochs.manifest import AgentSnapshot, FieldRef
 
 _raw_entries: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Raw]]).decode

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.epochs.shelves import listed
+from protocol.epochs.shelves import Shelves, listed
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import KIB, MIB
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from participant.snapshots.packing import Chunk, ChunkWriter
     from protocol.epochs.manifest import Shelf
-    from protocol.epochs.shelves import Shelves
     from protocol.ids import Digest
 
 

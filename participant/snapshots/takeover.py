@@ -13,7 +13,7 @@ member. All participants compute the same successor.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Collection, Container, Iterable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -28,8 +28,6 @@ from protocol.restore.renames import renamed_envelope, renamed_ids
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping
-
     from participant.machine.events import Delivery
     from protocol.epochs.manifest import AgentSnapshot, IncomingCut, Manifest
     from protocol.members import Member

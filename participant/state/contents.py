@@ -11,7 +11,7 @@ import dataclasses
 import enum
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -26,8 +26,6 @@ from participant.state.reachable import reachable_from
 from protocol.values import arrays
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
     from participant.state.history import Cell
 
 _HASHED: Final = frozenset({str, bytes, bool, type(None), FunctionType, ModuleType})

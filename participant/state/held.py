@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.state.cells import ObjectCell, PlainCell, WholeCell
 from participant.state.encoding.untyped_enums import refusing_enums
-from participant.state.history import DELETED, MISSING
+from participant.state.history import DELETED, MISSING, Cell
 from participant.state.keyed_state import KeyedState
 from participant.state.long.values import LongCell
 from participant.state.refcounts import UNSHARED, reference_counts
@@ -33,7 +33,6 @@ from protocol.limits import HELD_VALUES_MAX
 if TYPE_CHECKING:
     from participant.state.changes import Change
     from participant.state.fields import AgentState
-    from participant.state.history import Cell
 
 _NO_STATE: Final = (str, bytes, int, float, type(None), type, enum.Enum, FunctionType, ModuleType)
 

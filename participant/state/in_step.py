@@ -21,7 +21,7 @@ the discarded working copies, and the private copies that it reads from then on.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from types import CodeType
@@ -35,8 +35,6 @@ from participant.state.warn_once import warn_once
 from protocol.errors import LocalProtocolError
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable, Iterator
-
     from participant.state.fields import AgentState
     from participant.state.history import Cell
 

@@ -22,7 +22,7 @@ from participant.state.encoding.fingerprints import default_key, fingerprint
 from participant.state.encoding.model_fields import TYPE, VALUE
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.saved_names import saved_names, stand_in
-from participant.state.encoding.schema import UnknownFieldsError
+from participant.state.encoding.schema import Schema, UnknownFieldsError
 from participant.state.forms import BlocksForm, WholeForm
 from participant.state.keyed_state import KeyedState
 from participant.state.long.blocks import Blocks, joined_blocks
@@ -34,7 +34,6 @@ from protocol.errors import Unsavable
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from participant.state.encoding.schema import Schema
     from participant.state.encoding.serializers import PickleAllowed
     from participant.state.encoding.unknown_fields import UnknownField
     from participant.state.fields import AgentState

@@ -14,14 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, cast, overload
 
 from participant.state.cells import PlainCell
-from participant.state.fields import TURN_CONTEXT, Field
+from participant.state.fields import TURN_CONTEXT, AgentState, Field
 from protocol.epochs.digests import DIGEST_PATTERN
 from protocol.errors import ConfigError, LocalProtocolError
 from protocol.limits import WORKSPACE_BYTES_MAX
 
 if TYPE_CHECKING:
     from participant.state.encoding.serializers import Serializer
-    from participant.state.fields import AgentState
     from participant.state.owner import StateOwner
 
 STARTED_BY: Final = "STARTED_BY_CLEANCUT"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from participant.testing.moment import KEYS, NAME
+from participant.testing.moment import KEYS, NAME, Moment
 from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
 from protocol.epochs.documents import encode_local_snapshot, packs_of, sign_manifest
 from protocol.epochs.layers import encode_standalone
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.agent import Agent
-    from participant.testing.moment import Moment
 
 _SECRET_NAMES: Final = re.compile(
     r"(?i)passw(or)?d|passphrase|secret|credential|authorization|cookie|(api|access|private).?key|token$"

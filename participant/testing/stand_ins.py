@@ -10,12 +10,11 @@ from collections.abc import Callable, Mapping
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Any, Final
 
-from participant.agents.steps.rules import DidNotHappen, NotDone, outcome_of
+from participant.agents.steps.rules import DidNotHappen, NotDone, StepCall, outcome_of
 from participant.effects.entries import plain_name
 from protocol.errors import ConfigError, SnapshotError
 
 if TYPE_CHECKING:
-    from participant.agents.steps.rules import StepCall
     from participant.testing.moment import Moment
     from protocol.epochs.journal import FinishedStep
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, cast
@@ -13,8 +13,6 @@ from protocol.ids import is_visible_text
 from protocol.limits import LABEL_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from participant.agents.context import Context
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.workflow_run import WorkflowRun

@@ -10,13 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from participant.state.cells import ObjectCell
 from participant.state.encoding.untyped_enums import refusing_enums
-from participant.state.fields import Value
+from participant.state.fields import AgentState, Value
 from participant.state.forms import WholeForm
 from participant.state.history import MISSING
 
 if TYPE_CHECKING:
     from participant.state.encoding.serializers import Serializer
-    from participant.state.fields import AgentState
 
 
 class DataField(Value[Any]):

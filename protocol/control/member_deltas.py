@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from protocol.control.messages import MemberDelta, Restore, TopologyChanged
+from protocol.control.messages import FromCoordinator, MemberDelta, Restore, TopologyChanged
 from protocol.errors import MalformedFrame
 
 if TYPE_CHECKING:
-    from protocol.control.messages import FromCoordinator
     from protocol.members import Member
 
 

@@ -10,11 +10,11 @@ from heapq import nsmallest
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
-from protocol.control.operator_requests import Page, page_of
-from protocol.envelope import BY_START
+from protocol.control.operator_requests import ListAgents, Page, page_of
+from protocol.envelope import BY_START, Envelope
 from protocol.epochs.contents import decode_mailbox, decode_timers
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import NEVER, find
+from protocol.epochs.sleeper_files import NEVER, FiledAgent, View, find
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.reader import shown_message, shown_timer
@@ -22,10 +22,7 @@ from protocol.offline.reader import shown_message, shown_timer
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from protocol.control.operator_requests import ListAgents
-    from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot
-    from protocol.epochs.sleeper_files import FiledAgent, View
     from protocol.ports import ObjectStore
 
 

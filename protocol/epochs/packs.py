@@ -47,13 +47,12 @@ from protocol.epochs.pack_index import ENTRY, STORED, ZSTD, PackEntry, PackIndex
 from protocol.errors import LimitExceeded, ObjectCorrupt, ObjectTooLarge, StoreError
 from protocol.ids import Digest
 from protocol.limits import CHUNK_BYTES_MAX, DECOMPRESSED_BYTES_MAX, KIB, MIB, PACK_TARGET_BYTES
-from protocol.ports import distant, map_parallel
+from protocol.ports import ObjectStore, distant, map_parallel
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Iterator
 
     from protocol.epochs.manifest import ChunkRef
-    from protocol.ports import ObjectStore
 
 __all__ = [
     "PACK_VERSION",

@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.epochs.digests import DIGEST_PREFIX, pack_key
-from protocol.epochs.manifest import Count
+from protocol.epochs.manifest import ChunkRef, Count, Shelf
 from protocol.errors import ObjectCorrupt
 from protocol.ids import Digest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from protocol.epochs.manifest import ChunkRef, Shelf
     from protocol.epochs.packs import ChunkReader
 
 _decode: Final = msgspec.msgpack.Decoder(list[list[tuple[bytes, Count]]]).decode

@@ -13,14 +13,13 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from protocol.epochs.manifest import LeftAt, ManifestMember
+from protocol.epochs.manifest import LeftAt, LocalSnapshot, ManifestMember
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from protocol.envelope import Envelope
-    from protocol.epochs.manifest import LocalSnapshot
 
 
 class SuspendedPart(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,13 +6,12 @@ from heapq import merge
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from protocol.epochs.sleeper_files import find, name_hash
+from protocol.epochs.sleeper_files import View, find, name_hash
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from protocol.epochs.manifest import AgentSnapshot
-    from protocol.epochs.sleeper_files import View
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 _sort_key = itemgetter(0, 1)

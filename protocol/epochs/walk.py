@@ -25,15 +25,13 @@ from protocol.epochs.layers import (
     holds_keys,
 )
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import entries, find, stored_view
-from protocol.epochs.stored import read_objects, read_outline, with_members
+from protocol.epochs.sleeper_files import FiledAgent, entries, find, stored_view
+from protocol.epochs.stored import SnapshotObject, read_objects, read_outline, with_members
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, SleeperFileRef
-    from protocol.epochs.sleeper_files import FiledAgent
-    from protocol.epochs.stored import SnapshotObject
     from protocol.ports import ObjectStore
 
 

@@ -17,14 +17,13 @@ from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import FiledAgent
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.offline.reader import EpochReader
-from protocol.ports import map_parallel
+from protocol.ports import ObjectStore, map_parallel
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
     from protocol.epochs.stored import StoredEpoch
-    from protocol.ports import ObjectStore
 
 Chunks: TypeAlias = "dict[ChunkRef, bytes | StoreError]"
 """The bytes of each chunk, or the error that says how it is damaged."""

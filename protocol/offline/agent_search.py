@@ -26,12 +26,12 @@ from msgspec.structs import replace
 from protocol.calls import UNDO_FIELD
 from protocol.envelope import MIGRATION_TYPE
 from protocol.epochs.contents import decode_value, msgpack_of
-from protocol.epochs.manifest import AgentSnapshot
+from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
 from protocol.epochs.stored import StoredEpoch, read_outline
 from protocol.errors import ConfigError, IllegalName, ObjectCorrupt, ObjectMissing, Refused, StoreError
 from protocol.ids import check_name
 from protocol.limits import MIB
-from protocol.offline.agent_scan import messages_outside_mailboxes, read_chunks, sample_records, sorted_records
+from protocol.offline.agent_scan import Chunks, messages_outside_mailboxes, read_chunks, sample_records, sorted_records
 from protocol.offline.erased_agents import ErasedAgents
 from protocol.offline.field_filter import Condition, PartialRecord, parse_condition
 from protocol.offline.field_paths import FieldPath, is_workflow, members_of, searchable, use_labels
@@ -44,8 +44,6 @@ from protocol.values.field_types import NIL, DeclaredState, FieldType
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
-    from protocol.epochs.manifest import ChunkRef, FieldRef
-    from protocol.offline.agent_scan import Chunks
     from protocol.ports import ObjectStore
 
 EPOCH_REASON: Final = "somebody searches agents"

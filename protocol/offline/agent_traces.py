@@ -15,7 +15,7 @@ from protocol.epochs import key_runs, layers
 from protocol.epochs.contents import decode_channel, decode_mailbox, messages_of
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import find, is_tombstone, stored_view
-from protocol.epochs.stored import StoredEpoch, read_objects, read_outline, with_members
+from protocol.epochs.stored import SnapshotObject, StoredEpoch, read_objects, read_outline, with_members
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import CONTENT_BYTES_MAX
 from protocol.offline.reader import EpochReader
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from protocol.agent_selection import AgentSelection
     from protocol.epochs.manifest import ChunkRef, LocalSnapshot, SleeperFileRef
-    from protocol.epochs.stored import SnapshotObject
     from protocol.ports import ObjectStore
 
 

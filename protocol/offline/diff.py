@@ -16,19 +16,17 @@ import msgspec
 from protocol.calls import UNDO_FIELD
 from protocol.epochs.contents import decode_value
 from protocol.epochs.layers import is_agent
-from protocol.epochs.sleeper_files import entries
+from protocol.epochs.sleeper_files import View, entries
 from protocol.errors import UnknownAgent
 from protocol.offline.files import files_between, files_of
-from protocol.offline.reader import shown
+from protocol.offline.reader import EpochReader, shown
 from protocol.offline.rows import entries_of, facts_of, lists_of, undelivered_messages, value_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
     from protocol.epochs.manifest import FieldRef
-    from protocol.epochs.sleeper_files import View
     from protocol.epochs.stored import StoredEpoch
-    from protocol.offline.reader import EpochReader
 
 ABSENT: Final = object()
 _COUNTDOWNS: Final = frozenset({"in_ms", "left_ns", "left_ms"})

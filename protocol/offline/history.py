@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -28,8 +28,6 @@ from protocol.substates import task_substate
 from protocol.task_counts import TaskCounts
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
     from protocol.offline.task_census import TaskCensus
 
 _MS: Final = 1_000_000

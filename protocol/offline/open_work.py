@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
-from protocol.envelope import task_of
+from protocol.envelope import Envelope, task_of
 from protocol.epochs.contents import decode_letters, decode_mailbox, decode_timers
 from protocol.epochs.sleeper_files import FiledAgent
 from protocol.epochs.stored import StoredEpoch, read_outline
@@ -17,7 +17,6 @@ from protocol.offline.reader import EpochReader
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Iterator
 
-    from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef
     from protocol.ports import ObjectStore
 

@@ -9,14 +9,13 @@ import msgspec
 from protocol.epochs.contents import decode_value, msgpack_of
 from protocol.epochs.digests import digest
 from protocol.errors import ObjectCorrupt, printable
-from protocol.offline.reader import shown_letter, shown_message, shown_output, shown_question, shown_step
+from protocol.offline.reader import EpochReader, shown_letter, shown_message, shown_output, shown_question, shown_step
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
     from protocol.envelope import Envelope
     from protocol.epochs.manifest import FieldRef
-    from protocol.offline.reader import EpochReader
 
 NO_KEY: Final = b""
 _pairs: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Raw]]).decode

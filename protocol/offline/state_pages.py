@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from protocol.errors import ConfigError
-from protocol.offline.reader import EpochReader, shown
+from protocol.offline.reader import AgentState, EpochReader, shown
 
 if TYPE_CHECKING:
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, FieldRef, Manifest
-    from protocol.offline.reader import AgentState
     from protocol.ports import ObjectStore
 
 

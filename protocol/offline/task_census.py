@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import msgspec
 
-from protocol.envelope import task_of
+from protocol.envelope import Envelope, task_of
 from protocol.epochs import contents
 from protocol.epochs.packs import ChunkReader
-from protocol.epochs.sleeper_files import NEVER, find, stored_view
+from protocol.epochs.sleeper_files import NEVER, View, find, stored_view
 from protocol.epochs.stored import StoredEpoch, may_have_work
 from protocol.epochs.turn_index import find_turns
 from protocol.offline.reader import EpochReader
@@ -27,9 +27,7 @@ from protocol.offline.reader import EpochReader
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from protocol.envelope import Envelope
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, Manifest
-    from protocol.epochs.sleeper_files import View
     from protocol.ports import ObjectStore
 
 _Chunks: TypeAlias = "tuple[ChunkRef, ...]"

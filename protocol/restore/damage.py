@@ -18,7 +18,7 @@ from protocol.epochs.packs import PACK_BYTES_MAX, ChunkReader, is_pack, remember
 from protocol.epochs.stored import StoredEpoch, read_objects, read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import SLEEPERS_FALLBACK_NS_MAX
-from protocol.ports import distant, map_parallel
+from protocol.ports import ObjectStore, distant, map_parallel
 from protocol.shards import Shards
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from protocol.epochs.manifest import AgentSnapshot, Manifest
     from protocol.offline.reader import EpochReader
-    from protocol.ports import ObjectStore
     from protocol.restore.ancestry import Ancestry
 
 _PACKS_MIN: Final = 4

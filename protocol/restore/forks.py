@@ -37,14 +37,13 @@ from protocol.epochs.sleeper_files import with_sleepers
 from protocol.epochs.stored import StoredEpoch, read_objects, records_of, snapshot_of
 from protocol.errors import ConfigError, ObjectConflict, ObjectCorrupt, ObjectMissing, UnsupportedVersion, printable
 from protocol.limits import FORK_BYTES_MAX, MANIFEST_BYTES_MAX, PACK_OBJECT_BYTES_MAX
-from protocol.ports import PutResult
+from protocol.ports import ObjectStore, PutResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
-    from protocol.ports import ObjectStore
 
 FORK_KEY: Final = "fork.json"
 FORK_FORMAT: Final = 1

@@ -33,13 +33,12 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from msgspec import UNSET
 
-from protocol.epochs.manifest import LAYERED
+from protocol.epochs.manifest import LAYERED, IncomingCut, LocalSnapshot, OutgoingCut
 from protocol.ids import ChannelId, ParticipantId
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from protocol.epochs.manifest import IncomingCut, LocalSnapshot, OutgoingCut
     from protocol.members import Member
     from protocol.snapshot.topology import Topology
 

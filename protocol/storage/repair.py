@@ -20,13 +20,12 @@ from protocol.epochs.digests import digest, manifest_key, pack_key, snapshot_key
 from protocol.epochs.tombstones import decode_tombstone, tombstone
 from protocol.errors import ObjectConflict, ObjectCorrupt, ObjectMissing, StoreError, UnsupportedVersion
 from protocol.limits import MANIFEST_BYTES_MAX
-from protocol.ports import PutResult
+from protocol.ports import ObjectStore, PutResult
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from protocol.epochs.manifest import Manifest
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger(__name__)
 

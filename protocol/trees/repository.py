@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 from protocol.trees.diff import changes
 from protocol.trees.git import IndexEntry, read_index
-from protocol.trees.nodes import EMPTY, content, find, listing
+from protocol.trees.nodes import EMPTY, Get, content, find, listing
 
 if TYPE_CHECKING:
     from protocol.ids import Digest
-    from protocol.trees.nodes import Get
 
 _SUBMODULE_MODE: Final = 0o160000
 _LOCAL_REF: Final = re.compile(rb"/(HEAD|packed-refs|refs/stash|refs/heads/.+|reftable/.+)$")

@@ -24,15 +24,13 @@ from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.ids import Digest
 from protocol.limits import MIB
 from protocol.trees.git import GIT
-from protocol.trees.merge import apply, changed_entries, changed_paths, is_repository, overlapping, parents
-from protocol.trees.nodes import below, content, find
+from protocol.trees.merge import Blobs, apply, changed_entries, changed_paths, is_repository, overlapping, parents
+from protocol.trees.nodes import Get, TreeEntry, below, content, find
 from protocol.trees.repository import committed_since, has_lost_history, has_new_commits, has_only_lost_objects
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from protocol.trees.merge import Blobs
-    from protocol.trees.nodes import Get, TreeEntry
     from protocol.undo.report import ConflictReason
 
 _COMPARED_BYTES_MAX: Final = 16 * MIB

@@ -13,14 +13,12 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from zoneinfo import ZoneInfo
 
 import msgspec
 
 if TYPE_CHECKING:
-    from typing import TypeAlias
-
     Moment: TypeAlias = datetime.datetime | datetime.time
 
 CODE: Final = 90

@@ -11,11 +11,10 @@ from html import escape
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from coordinator.cli.display.output import listed, plural, safe
-from protocol.offline.reader import shown_message
+from protocol.offline.reader import EpochReader, shown_message
 
 if TYPE_CHECKING:
     from protocol.epochs.manifest import ManifestChannel
-    from protocol.offline.reader import EpochReader
 
 CHANNELS_MAX: Final = 24
 """More arrows are unreadable, so only the fullest channels are drawn."""

@@ -27,7 +27,7 @@ from coordinator.leader.limits.pool import Pool
 from coordinator.leader.limits.queue import PoolKey, Ticket
 from coordinator.leader.limits.usage import UsageStore
 from coordinator.ledger.commands import DefineLimitCommand
-from protocol.control.messages import PermitsGranted
+from protocol.control.messages import PermitReport, PermitsGranted
 from protocol.limits import PERMIT_ACK_NS, PERMIT_EXPIRY_NS, PERMIT_LEASE_NS
 
 if TYPE_CHECKING:
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from coordinator.leader.context import LeaderContext
     from coordinator.ledger.records import LimitRecord
-    from protocol.control.messages import PermitReport
     from protocol.control.permits import LimitBacklog, LimitDefinition, PermitState
 
 _UNSURE_NS: Final = 100_000_000

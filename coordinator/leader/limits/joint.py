@@ -13,13 +13,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
-from coordinator.leader.limits.queue import line_of
+from coordinator.leader.limits.queue import PoolKey, Ticket, line_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.leader.limits.pool import Pool
-    from coordinator.leader.limits.queue import PoolKey, Ticket
 
 
 class JointSteps:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from protocol.control.permits import tenant_of
+from protocol.control.permits import LimitBacklog, Quota, tenant_of
 from protocol.control.tasks import LimitWait
 
 if TYPE_CHECKING:
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from coordinator.leader.limits.allocator import Allocator
     from coordinator.leader.limits.pool import Pool
     from coordinator.ledger.records import LimitRecord
-    from protocol.control.permits import LimitBacklog, Quota
 
 _TENANTS_MAX: Final = 100
 _MS: Final = 1_000_000

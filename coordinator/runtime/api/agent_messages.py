@@ -17,7 +17,7 @@ import msgspec
 from coordinator.runtime.api.hosts import HostList
 from coordinator.runtime.api.previews import read_seen, require_unchanged
 from coordinator.runtime.api.replies import GRACE_SECONDS, ReplyRequests, wait_wanted
-from coordinator.runtime.api.routing import checked_agent
+from coordinator.runtime.api.routing import AgentRouter, checked_agent
 from coordinator.runtime.api.streams import StreamRequests, document_of, last_id
 from coordinator.runtime.http.access import ROLE_KEY, caller_of
 from coordinator.runtime.http.errors import (
@@ -31,7 +31,7 @@ from coordinator.runtime.http.errors import (
 )
 from coordinator.runtime.participants.inputs import ANSWER_SECONDS_MAX, TRY_AGAIN
 from protocol.calls import CANCEL_TYPE, FOLLOW_TYPE, RESTORE_FILES_TYPE, REWIND_TYPE, UNDO_PREFIX
-from protocol.control.messages import Ingest
+from protocol.control.messages import Ingest, Ingested
 from protocol.errors import LimitExceeded
 from protocol.headers import ORDERED_BY, checked_headers, trace_of
 from protocol.limits import MESSAGE_BYTES_MAX, MIB
@@ -41,9 +41,7 @@ from protocol.values import exact_json
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.routing import AgentRouter
     from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.messages import Ingested
     from protocol.ids import AgentId
     from protocol.previews import Consequence
 

@@ -20,7 +20,7 @@ from coordinator.ledger.handovers import unhosted_kinds
 from coordinator.ledger.records import LOST
 from coordinator.ledger.shards import placed_shards
 from coordinator.runtime.api.erasure import AgentErasure
-from coordinator.runtime.api.operator_requests import QueryResult, document_of, pages_of
+from coordinator.runtime.api.operator_requests import OperatorRequests, QueryResult, document_of, pages_of
 from coordinator.runtime.api.routing import checked_agent, checked_pattern
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, query_number, read_object
 from coordinator.runtime.unused_kinds import forget_kind
@@ -38,7 +38,7 @@ from protocol.control.operator_requests import (
 from protocol.errors import IllegalName, Refused, StoreError
 from protocol.ids import check_name
 from protocol.limits import CONSULT_ROWS_MAX
-from protocol.shards import SHARDS, whole_kind
+from protocol.shards import SHARDS, Shards, whole_kind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -47,10 +47,8 @@ if TYPE_CHECKING:
 
     from coordinator.ledger import ParticipantRecord
     from coordinator.runtime.api.ledger_reader import LedgerReader
-    from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.agent_selection import AgentPattern
-    from protocol.shards import Shards
 
 _CONCURRENCY: Final = 32
 _FORGET_SECONDS_MAX: Final = 600.0

@@ -34,8 +34,9 @@ from protocol.control.hosts import (
     HTTP_HANDSHAKE_SECONDS,
     HTTP_IDLE_SECONDS,
     NOT_HERE,
+    Hosting,
 )
-from protocol.control.operator_requests import ReadReply
+from protocol.control.operator_requests import Listener, ReadReply
 from protocol.lazy import import_quickly
 from protocol.system.loopback import is_loopback
 from protocol.system.open_files import DescriptorShortage, files_max
@@ -48,9 +49,7 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable, Mapping
 
-    from protocol.control.hosts import Hosting
     from protocol.control.messages import Ingest, Ingested
-    from protocol.control.operator_requests import Listener
     from protocol.ids import AgentId
     from protocol.keys import ClusterKeys
     from protocol.members import Member

@@ -10,7 +10,7 @@ import msgspec
 from coordinator.leader.events import CommandRequested
 from coordinator.leader.load_plan import loads_after, plan_moves
 from coordinator.ledger.balancing import movable_agents
-from coordinator.ledger.commands import CordonCommand
+from coordinator.ledger.commands import CordonCommand, ReserveCommand
 from coordinator.runtime.api import views
 from coordinator.runtime.api.operations import require_accepted
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.ledger import ParticipantRecord
-    from coordinator.ledger.commands import ReserveCommand
     from coordinator.runtime.api.running import RunningCoordinator
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
-from coordinator.runtime.api.operator_requests import listing, page_wanted, pages_of
+from coordinator.runtime.api.operator_requests import OperatorRequests, listing, page_wanted, pages_of
 from coordinator.runtime.api.previews import changed, read_seen
 from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.command_log import WHAT_KEY
@@ -17,16 +17,14 @@ from protocol.control.blocked_turns import BlockedTurn, checked_decision, checke
 from protocol.control.operator_requests import ListTurns, merged
 from protocol.errors import Refused
 from protocol.limits import MIB
-from protocol.previews import Consequence, differences
+from protocol.previews import Consequence, Difference, differences
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from aiohttp import web
 
-    from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.previews import Difference
 
 _COMPARED_MAX: Final = 20
 """Each skipped turn takes a request to look at."""

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.tokens import DAY_MS
+from protocol.tokens import DAY_MS, Grant
 from protocol.validity import Validity
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
     from coordinator.ledger.records import KeyRecord
-    from protocol.tokens import Grant
 
 IN_USE_MS: Final = 600_000
 """A token is in use for this long after a request."""

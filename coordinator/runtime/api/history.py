@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from coordinator.ledger.records import LOST
-from coordinator.runtime.api.operator_requests import QueryResult, document_of
+from coordinator.runtime.api.operator_requests import OperatorRequests, QueryResult, document_of
 from coordinator.runtime.api.routing import checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number
 from coordinator.runtime.http.named_tokens import may_reach
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from coordinator.runtime.api.operator_requests import OperatorRequests
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.offline.history import Lookup, Unanswered
     from protocol.offline.task_census import TaskCensus

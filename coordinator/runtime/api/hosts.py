@@ -12,20 +12,17 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgspec
 
-from coordinator.runtime.api.routing import checked_agent
+from coordinator.runtime.api.routing import AgentRouter, checked_agent
 from coordinator.runtime.http.access import ROLE_KEY
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
 from coordinator.runtime.http.named_tokens import GRANT_KEY
 from protocol.control.hosts import Host, Hosts, hosts_of, is_plain_loopback, needs_authority
 from protocol.lazy import import_quickly
 from protocol.shards import Shards
-from protocol.tokens import DAY_MS, Grant, token_of
+from protocol.tokens import DAY_MS, Grant, NamedRole, token_of
 
 if TYPE_CHECKING:
     from aiohttp import web
-
-    from coordinator.runtime.api.routing import AgentRouter
-    from protocol.tokens import NamedRole
 
 
 _TICKETS_REMEMBERED_MAX: Final = 16_384

@@ -18,7 +18,7 @@ from coordinator.runtime.api.health import check
 from coordinator.runtime.api.streams import document_of
 from coordinator.runtime.driver import REQUEST_SECONDS_MAX
 from coordinator.runtime.http.access import caller_of
-from coordinator.runtime.http.audit import Found, now_ms
+from coordinator.runtime.http.audit import Audit, Found, now_ms
 from coordinator.runtime.http.errors import ApiError, json_answer, query_number, read_object
 from coordinator.runtime.http.leader_client import was_forwarded
 from coordinator.runtime.http.named_tokens import NamedTokens
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from coordinator.ledger.records import KeyRecord
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
-    from coordinator.runtime.http.audit import Audit
 
 AUDIT_ROWS_MAX: Final = 1_000
 _STATUS_OF: Final = {"no-key": 404, "busy": 429, "not-leader": 503, "stale-term": 503, "unknown-outcome": 503}

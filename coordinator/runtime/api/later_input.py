@@ -10,14 +10,13 @@ from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Inspect, Inspected
 from protocol.errors import LimitExceeded
 from protocol.restore.leaving_out import InputExclusion
-from protocol.restore.plan import RestorePlan
+from protocol.restore.plan import LaterInputs, RestorePlan
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from coordinator.ledger import ParticipantRecord
     from coordinator.runtime.api.running import RunningCoordinator
-    from protocol.restore.plan import LaterInputs
 
 INPUT_SECONDS_MAX: Final = 20.0
 """Generous, because the participant scans its entire input log."""

@@ -10,14 +10,13 @@ import msgspec
 from coordinator.runtime.http.command_log import WHAT_KEY
 from coordinator.runtime.http.errors import ApiError
 from protocol.limits import MIB
-from protocol.previews import CHANGED, Consequence, differences
+from protocol.previews import CHANGED, Consequence, Difference, differences
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from aiohttp import web
 
-    from protocol.previews import Difference
 
 DECISION_BYTES_MAX: Final = 48 * MIB
 """Room for the preview of the largest bulk action. No other decision is larger."""

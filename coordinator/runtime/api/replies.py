@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote
 
-from coordinator.runtime.api.routing import checked_agent
+from coordinator.runtime.api.routing import AgentRouter, checked_agent
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag
 from coordinator.runtime.http.named_tokens import require_agent
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, NO_REPLY, NO_REPLY_REASON, PENDING, REJECTED
@@ -23,7 +23,6 @@ from protocol.settings import read_duration_ms
 if TYPE_CHECKING:
     from aiohttp import web
 
-    from coordinator.runtime.api.routing import AgentRouter
 
 ASK_SECONDS: Final = 10.0
 """Maximum duration of one poll, so that a participant soon stops waiting for a client that has disconnected."""

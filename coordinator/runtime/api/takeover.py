@@ -10,12 +10,11 @@ import logging
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.control.answered import undone_alerts, undone_lines
+from protocol.control.answered import AnsweredCall, AnsweredCalls, undone_alerts, undone_lines
 
 if TYPE_CHECKING:
     from coordinator.runtime.api.running import RunningCoordinator
     from protocol.control.alerts import Alert
-    from protocol.control.answered import AnsweredCall, AnsweredCalls
 
 log = logging.getLogger("cleancut.coordinator")
 

@@ -19,7 +19,7 @@ from coordinator.runtime.http.access import caller_of
 from coordinator.runtime.http.errors import ApiError, json_answer, query_flag, read_large_object, read_object
 from coordinator.runtime.http.named_tokens import GRANT_KEY, is_scoped, may_reach, require_agent
 from coordinator.runtime.tasks.previews import deleted_timers, preview_tasks
-from protocol.control.tasks import BulkResult
+from protocol.control.tasks import BulkResult, TaskAction
 from protocol.errors import Refused
 from protocol.limits import BULK_TASKS_SECONDS
 from protocol.task_selection import TaskSelection
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.api.running import RunningCoordinator
     from coordinator.runtime.tasks.view import TaskView
-    from protocol.control.tasks import TaskAction
     from protocol.previews import Consequence
 
 _FORWARD_SECONDS: Final = 60.0

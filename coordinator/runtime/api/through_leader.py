@@ -20,11 +20,11 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.leader_client import LeaderClient, was_forwarded
 from coordinator.runtime.participants.inputs import TRY_AGAIN
 from coordinator.runtime.participants.requests import consult
-from coordinator.runtime.participants.stream_readers import StreamReader
+from coordinator.runtime.participants.stream_readers import Events, StreamReader
 from protocol.calls import NO_REPLY, PENDING
 from protocol.control.answered import AnsweredCall
-from protocol.control.messages import Consulted
-from protocol.control.operator_requests import ReadReply
+from protocol.control.messages import Consulted, Ingest, Ingested
+from protocol.control.operator_requests import Listener, ReadReply
 from protocol.limits import REPLY_WAITING_MAX
 
 if TYPE_CHECKING:
@@ -34,9 +34,6 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.api.ledger_reader import LedgerReader
     from coordinator.runtime.api.running import RunningCoordinator
-    from coordinator.runtime.participants.stream_readers import Events
-    from protocol.control.messages import Ingest, Ingested
-    from protocol.control.operator_requests import Listener
     from protocol.ids import AgentId
     from protocol.keys import ClusterKeys
     from protocol.members import Member

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from coordinator.runtime.api.previews import read_seen, require_unchanged
-from coordinator.runtime.api.routing import checked_agent
+from coordinator.runtime.api.routing import AgentRouter, checked_agent
 from coordinator.runtime.api.streams import document_of
 from coordinator.runtime.http.errors import ApiError, json_answer, read_object
 from protocol.calls import decode_answer, encode
 from protocol.errors import Refused
-from protocol.undo.cascade import consequences, preview, require_possible
+from protocol.undo.cascade import Ask, consequences, preview, require_possible
 from protocol.undo.orders import Copy, Look, Redo, Undo, read_answer
 from protocol.undo.report import UndoReport
 
@@ -24,9 +24,7 @@ if TYPE_CHECKING:
     from aiohttp import web
 
     from coordinator.runtime.api.agent_messages import AgentMessages
-    from coordinator.runtime.api.routing import AgentRouter
     from protocol.previews import Consequence
-    from protocol.undo.cascade import Ask
 
 COMMAND_SECONDS: Final = 60.0
 

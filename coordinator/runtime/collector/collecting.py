@@ -6,14 +6,13 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from coordinator.leader.collector_jobs import Failed
+from coordinator.leader.collector_jobs import Failed, Job, Outcome
 from protocol.history.compaction import CompactionJob
 from protocol.limits import REPACK_BYTES_MIN
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
 
-    from coordinator.leader.collector_jobs import Job, Outcome
     from coordinator.leader.events import RoundEnded
     from coordinator.runtime.collector.work import StoreWork
     from protocol.ports import ObjectStore

@@ -13,11 +13,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from coordinator.election import Election
+from coordinator.election import ClusterRow, Election, Write
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
-from coordinator.policy import FIRST_POLICY
-from coordinator.runtime.participants.probes import probe
+from coordinator.policy import FIRST_POLICY, PolicySettings
+from coordinator.runtime.participants.probes import ProbeResult, probe
 from protocol.control.embedded import CoordinatorStatus
 from protocol.errors import Refused, StoreError, Unreachable
 from protocol.limits import LEAD_BEAT_NS, LEDGER_ROWS_AT_ONCE_MAX, SEAT_NS, SEATS_LISTED_MAX
@@ -26,10 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from concurrent.futures import Executor
 
-    from coordinator.election import ClusterRow, Write
-    from coordinator.policy import PolicySettings
     from coordinator.runtime.database.rows import LedgerRows
-    from coordinator.runtime.participants.probes import ProbeResult
 
 log = logging.getLogger("cleancut.service")
 

@@ -19,23 +19,20 @@ from coordinator.election import ClusterRow, reset_to_dump
 from coordinator.ledger.records import OriginRecord
 from coordinator.ledger.recovery import forget_addresses, mark_older_database
 from coordinator.runtime.database.rows import LedgerRows, ledger_of, read_members
-from coordinator.runtime.disasters.recovery import rebuild_ledger
+from coordinator.runtime.disasters.recovery import Recovered, rebuild_ledger
 from coordinator.runtime.disasters.traces import read_traces
 from protocol.epochs.digests import digest
 from protocol.epochs.documents import canonical_json
-from protocol.postgres.cluster import has_table
+from protocol.postgres.cluster import Cluster, has_table
 from protocol.postgres.continuity import ContinuityMark, marked
-from protocol.postgres.witness import MARK, Witness, encode
+from protocol.postgres.witness import MARK, Read, Witness, encode
 from protocol.restore.forks import FORK_KEY, Fork, read_fork, signed_bytes
 
 if TYPE_CHECKING:
     from coordinator.ledger import Ledger
-    from coordinator.runtime.disasters.recovery import Recovered
     from protocol.offline.retained_epochs import Progress
     from protocol.ports import ObjectStore
-    from protocol.postgres.cluster import Cluster
     from protocol.postgres.pool import Pool
-    from protocol.postgres.witness import Read
 
 log = logging.getLogger("cleancut.service")
 

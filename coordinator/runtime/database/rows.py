@@ -11,21 +11,18 @@ import hashlib
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from coordinator.election import ClusterRow, PollResult
+from coordinator.election import ClusterRow, PollResult, Write
 from coordinator.ledger import Ledger
 from coordinator.ledger.results import understood
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, RecoveryError, StoreError
-from protocol.postgres.cluster import LEADERS_SEATS, SEAT_IS_FRESH, SEATS
+from protocol.postgres.cluster import LEADERS_SEATS, SEAT_IS_FRESH, SEATS, Cluster
 from protocol.postgres.statements import UNSAFE, loses_commits
-from protocol.postgres.witness import STAMP, Witness
+from protocol.postgres.witness import STAMP, Member, Witness
 from protocol.system.disk_space import SERVER_UNAVAILABLE
 
 if TYPE_CHECKING:
-    from coordinator.election import Write
-    from protocol.postgres.cluster import Cluster
     from protocol.postgres.pool import Pool
-    from protocol.postgres.witness import Member
 
 # ruff: noqa: S608 - statements are made of constants
 

@@ -23,7 +23,7 @@ from coordinator.leader.fences import StoreFence
 from coordinator.leader.leader import Leader
 from coordinator.ledger import Ledger, parse_result
 from coordinator.outage_detector import OutageDetector
-from coordinator.policy import FIRST_POLICY, MILLISECOND_NS
+from coordinator.policy import FIRST_POLICY, MILLISECOND_NS, PolicySettings
 from coordinator.runtime.api.app import build_app
 from coordinator.runtime.api.running import LeaderViews
 from coordinator.runtime.changes import Changes
@@ -44,7 +44,7 @@ from protocol.errors import RecoveryError, Refused, SnapshotError, StoreError, U
 from protocol.host_certificates import server_context
 from protocol.ids import CoordinatorId
 from protocol.limits import LEAD_NS, LEADERS_SEATS_MAX
-from protocol.postgres.cluster import TABLES
+from protocol.postgres.cluster import TABLES, Cluster
 from protocol.postgres.pool import Pool
 from protocol.postgres.receipts import Receipts
 from protocol.postgres.witness import Member
@@ -59,11 +59,9 @@ if TYPE_CHECKING:
 
     from aiohttp.typedefs import Handler
 
-    from coordinator.policy import PolicySettings
     from coordinator.runtime.http.access import AccessCounts
     from protocol.control.embedded import ApiPort
     from protocol.measures import Measures
-    from protocol.postgres.cluster import Cluster
 
 log = logging.getLogger("cleancut.service")
 

@@ -8,16 +8,14 @@ from typing import TYPE_CHECKING
 from coordinator.ledger.catalogs import declared_kinds
 from coordinator.runtime.database.rows import read_ledger
 from protocol.errors import Refused
-from protocol.offline.agent_search import AgentQuery, epoch_gone, find_agents
-from protocol.offline.totals.pages import read_shares
+from protocol.offline.agent_search import AgentQuery, FoundPage, epoch_gone, find_agents
+from protocol.offline.totals.pages import SharesPage, SharesQuery, read_shares
 from protocol.postgres.cluster import TABLES, read_cluster
 from protocol.postgres.pool import Pool
 from protocol.storage import open_store
 
 if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord, Ledger
-    from protocol.offline.agent_search import FoundPage
-    from protocol.offline.totals.pages import SharesPage, SharesQuery
 
 
 def read_page(url: str, query: AgentQuery | SharesQuery) -> FoundPage | SharesPage | None:

@@ -13,12 +13,11 @@ import msgspec
 from coordinator.policy import PolicySettings
 from coordinator.runtime.database.service import POLICY, RELEASE_SECONDS_MAX, DatabaseService
 from coordinator.runtime.embedded.loop_thread import LoopThread
-from protocol.control.embedded import CoordinatorStatus
+from protocol.control.embedded import ApiPort, CoordinatorStatus, RunningWorker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from protocol.control.embedded import ApiPort, RunningWorker
     from protocol.measures import Measures
     from protocol.postgres.cluster import Cluster
 

@@ -13,7 +13,7 @@ import logging
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from coordinator.config import PeerConfig, parse_address
+from coordinator.config import CoordinatorConfig, PeerConfig, parse_address
 from coordinator.ledger import Ledger
 from coordinator.runtime.disasters import raft_folder
 from coordinator.runtime.disasters.recorded_group import group_in
@@ -22,7 +22,6 @@ from protocol.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from coordinator.config import CoordinatorConfig
     from coordinator.ledger.records import LedgerState
     from coordinator.runtime.disasters.traces import StoreEvidence
 

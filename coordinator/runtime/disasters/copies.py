@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from coordinator.ledger import Ledger
 from coordinator.ledger.lineage import Lineage
-from coordinator.ledger.records import COMMITTED
+from coordinator.ledger.records import COMMITTED, LedgerState
 from coordinator.ledger.recovery import numbers_of
 from protocol.epochs.ledger_copy import LedgerCopy, write_copy
 from protocol.errors import SnapshotError
@@ -23,7 +23,6 @@ from protocol.errors import SnapshotError
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from coordinator.ledger.records import LedgerState
     from coordinator.runtime.driver import Driver
     from coordinator.runtime.raft.seats import Members
     from protocol.keys import ClusterKeys

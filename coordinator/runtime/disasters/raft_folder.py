@@ -11,7 +11,7 @@ from coordinator.runtime.disasters.recorded_group import group_in
 from coordinator.runtime.raft.commands import NO_OP, REGULAR, restricted_loads
 from coordinator.runtime.raft.journal import JOURNAL_NAME, DurableJournal, FilesToRead
 from coordinator.runtime.raft.replica import identity_of
-from coordinator.runtime.raft.seats import newest_in
+from coordinator.runtime.raft.seats import Members, newest_in
 from coordinator.runtime.raft.snapshot_file import SNAPSHOT_NAME, Snapshot, encode_snapshot, read_snapshot
 from protocol.errors import StoreError
 from protocol.system.files import FolderFiles
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from coordinator.config import CoordinatorConfig
-    from coordinator.runtime.raft.seats import Members
     from protocol.epochs.ledger_copy import LedgerCopy
 
 RAFT_NAME: Final = "raft"

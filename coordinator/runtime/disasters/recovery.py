@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from coordinator.ledger import Ledger
 from coordinator.ledger.commands import ReadmitCommand
-from coordinator.ledger.records import OriginRecord
+from coordinator.ledger.records import EpochRecord, OriginRecord
 from coordinator.ledger.recovery import candidates, numbers_of, recover, stored_record
 from coordinator.retention import KEEP_ALL
 from coordinator.runtime.disasters.traces import read_traces
@@ -20,7 +20,7 @@ from protocol.epochs.stored import StoredEpoch, read_outline, with_members
 from protocol.epochs.tombstones import is_abandoned
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import MANIFEST_BYTES_MAX
-from protocol.offline.retained_epochs import each_epoch
+from protocol.offline.retained_epochs import Progress, each_epoch
 from protocol.offline.verify import Verifier, newest_epoch
 from protocol.restore.forks import read_fork
 from protocol.storage import ensure_format
@@ -29,11 +29,9 @@ from protocol.storage.listing import exists
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from coordinator.ledger.records import EpochRecord
     from protocol.epochs.ledger_copy import LedgerCopy
     from protocol.ids import ClusterName
     from protocol.keys import ClusterKeys
-    from protocol.offline.retained_epochs import Progress
     from protocol.ports import ObjectStore
 
 

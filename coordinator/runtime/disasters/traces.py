@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from coordinator.ledger.records import SEALED
+from coordinator.ledger.records import SEALED, LedgerState
 from coordinator.ledger.recovery import numbers_of
 from protocol.epochs.digests import EPOCHS_PREFIX, FENCES_PREFIX, epoch_of_key
 from protocol.epochs.ledger_copy import LedgerCopy, Numbers, read_copy
@@ -17,7 +17,6 @@ from protocol.epochs.stored import read_outline
 from protocol.errors import ObjectCorrupt, ObjectMissing, UnsupportedVersion
 
 if TYPE_CHECKING:
-    from coordinator.ledger.records import LedgerState
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
     from protocol.restore.forks import Fork

@@ -13,12 +13,12 @@ import secrets
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from coordinator.leader.events import CommandRefused, ProcessEnded
+from coordinator.leader.events import CommandRefused, Event, ProcessEnded, Propose
 from coordinator.leader.leader import Leader
-from coordinator.ledger import parse_result
+from coordinator.ledger import Ledger, Result, parse_result
 from coordinator.runtime.changes import Changes
 from coordinator.runtime.driver import Clock, Driver
-from coordinator.runtime.embedded.connections import DirectHub
+from coordinator.runtime.embedded.connections import DirectConnection, DirectHub
 from protocol.control.embedded import COORDINATOR_ID
 from protocol.errors import LimitExceeded, Refused, SnapshotError
 from protocol.system.failpoints import armed
@@ -28,11 +28,8 @@ if TYPE_CHECKING:
 
     from coordinator.leader.ages import Ages
     from coordinator.leader.collector import Pace
-    from coordinator.leader.events import Event, Propose
     from coordinator.leader.fences import Fence
-    from coordinator.ledger import Ledger, Result
     from coordinator.policy import PolicySettings
-    from coordinator.runtime.embedded.connections import DirectConnection
     from coordinator.runtime.participants.probes import ProbeResult
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore

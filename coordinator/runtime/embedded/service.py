@@ -29,7 +29,7 @@ from coordinator.runtime.http.errors import ApiError
 from coordinator.runtime.http.event_stream import EventLog
 from coordinator.runtime.http.leader_client import LeaderClient, NoLeader
 from coordinator.runtime.ledger_events import LedgerEvents
-from protocol.control.embedded import COORDINATOR_ID
+from protocol.control.embedded import COORDINATOR_ID, ApiPort
 from protocol.epochs.ledger_copy import write_copy
 from protocol.errors import ConfigError, RecoveryError, StoreError
 from protocol.ids import CoordinatorId
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from coordinator.runtime.http.access import AccessCounts
     from coordinator.runtime.http.listener import Listener
     from coordinator.runtime.http.plain_posts import PlainPosts
-    from protocol.control.embedded import ApiPort
     from protocol.measures import Measures
 
 POLICY: Final = PolicySettings(

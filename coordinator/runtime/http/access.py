@@ -23,14 +23,13 @@ from typing import TYPE_CHECKING, Any, Final
 from aiohttp import web
 
 from coordinator.runtime.http.errors import ApiError
-from coordinator.runtime.http.named_tokens import GRANT_KEY, PASSED_TOKEN_KEY, require_agent
+from coordinator.runtime.http.named_tokens import GRANT_KEY, PASSED_TOKEN_KEY, NamedTokens, require_agent
 from coordinator.runtime.http.signed_requests import bearer_token, proved_token
 from protocol.tokens import PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from coordinator.runtime.http.named_tokens import NamedTokens
     from protocol.keys import ClusterKeys
 
 READ: Final = frozenset({"viewer", "operator"})

@@ -27,14 +27,13 @@ from protocol.audit import AuditEntry, Kind, Tally
 from protocol.epochs.endorsements import Endorsements
 from protocol.errors import ObjectCorrupt, ObjectMissing, SnapshotError
 from protocol.limits import MIB
-from protocol.ports import map_parallel
+from protocol.ports import ObjectStore, map_parallel
 from protocol.tokens import DAY_MS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from protocol.keys import ClusterKeys
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.access")
 

@@ -23,7 +23,7 @@ from coordinator.runtime.http.access import (
     caller_of,
     name_of,
 )
-from coordinator.runtime.http.audit import now_ms
+from coordinator.runtime.http.audit import Audit, now_ms
 from coordinator.runtime.http.leader_client import AUDITED, FORWARDED
 from coordinator.runtime.http.named_tokens import AUDITED_KEY
 from coordinator.runtime.logs import outages, overloads, printable, refusals
@@ -31,8 +31,6 @@ from protocol.audit import TEXT_CHARS_MAX, AuditEntry, Kind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
-
-    from coordinator.runtime.http.audit import Audit
 
     _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -7,7 +7,7 @@ import errno
 import socket
 from typing import TYPE_CHECKING, Final
 
-from coordinator.config import Address
+from coordinator.config import Address, HttpTlsConfig
 from protocol.control.hosts import HTTP_HANDSHAKE_SECONDS, HTTP_IDLE_SECONDS
 from protocol.errors import ConfigError
 from protocol.keys import require_private
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from coordinator.config import HttpTlsConfig
 
 CONNECTIONS_MAX: Final = PARTICIPANTS_MAX + 1_000
 """Maximum number of TCP connections: one per participant, plus an allowance for API clients."""

@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from protocol.ids import ParticipantId
-from protocol.keys import ROLES
+from protocol.keys import ROLES, ClusterKeys
 from protocol.tokens import decode_grant, token_of
 
 if TYPE_CHECKING:
     from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, web
 
-    from protocol.keys import ClusterKeys
 
 _SCHEME: Final = "Cleancut-Signed"
 

@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from protocol.control.member_deltas import difference
-from protocol.control.messages import Restore, TopologyChanged, encode_control
+from protocol.control.messages import FromLeader, MemberDelta, Restore, TopologyChanged, encode_control
 
 if TYPE_CHECKING:
-    from protocol.control.messages import FromLeader, MemberDelta
     from protocol.members import Member
 
 _encoder: Final = msgspec.msgpack.Encoder()

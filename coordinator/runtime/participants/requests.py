@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 import msgspec
 
 from coordinator.runtime.http.errors import ApiError
-from protocol.control.messages import Consult, Consulted, Ingested, Inspected
+from protocol.control.messages import Consult, Consulted, Ingest, Ingested, Inspect, Inspected
 from protocol.values.exact_integers import wants_exact_integers
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from protocol.control.messages import Ingest, Inspect
     from protocol.control.operator_requests import ConsultRequest, ReadReply
 
 Answered: TypeAlias = Ingested | Inspected | Consulted

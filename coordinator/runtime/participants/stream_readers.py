@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.runtime.http.errors import ApiError
 from protocol.control.messages import Consult, Consulted
-from protocol.control.operator_requests import ReadStreams
+from protocol.control.operator_requests import Listener, ReadStreams
 
 if TYPE_CHECKING:
     from coordinator.runtime.participants.connections import ParticipantHub
-    from protocol.control.operator_requests import Listener
 
 _WAIT_MS: Final = 5_000
 _GRACE_SECONDS: Final = 3.0

@@ -10,13 +10,11 @@ from typing import TYPE_CHECKING
 
 from coordinator.runtime.raft.seats import Seat
 from protocol.errors import ConfigError
-from protocol.ids import CoordinatorId, check_name
+from protocol.ids import ClusterName, CoordinatorId, check_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
-
-    from protocol.ids import ClusterName
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

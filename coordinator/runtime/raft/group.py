@@ -47,7 +47,7 @@ from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.commands import check_text
 from coordinator.runtime.raft.pinned import FAIL_REASON
 from coordinator.runtime.raft.replica import BARRIER, Replica
-from coordinator.runtime.raft.seats import Members
+from coordinator.runtime.raft.seats import Members, Seat
 from coordinator.runtime.raft.transport import TlsTransport
 from protocol.errors import ConfigError, Refused, SnapshotError, StoreError, Unreachable
 from protocol.ids import CoordinatorId
@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.runtime.raft.config import RaftConfig
-    from coordinator.runtime.raft.seats import Seat
 
 logger = logging.getLogger(__name__)
 

@@ -29,13 +29,12 @@ from coordinator.runtime.raft import pinned
 from coordinator.runtime.raft.seats import Members, newest_in
 from protocol.errors import StoreError
 from protocol.limits import RAFT_SNAPSHOT_BYTES_MAX
-from protocol.system.files import read_if_exists
+from protocol.system.files import Files, read_if_exists
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from coordinator.runtime.raft.journal import DurableJournal, Entry
-    from protocol.system.files import Files
 
 logger = logging.getLogger(__name__)
 

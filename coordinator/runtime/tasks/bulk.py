@@ -10,25 +10,21 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from coordinator.ledger.tasks import free_controls
-from coordinator.runtime.tasks.controls import command_batches
-from coordinator.runtime.tasks.members import NO_MEMBERS, ask_members, has_pending, probe
+from coordinator.runtime.tasks.controls import Controls, command_batches
+from coordinator.runtime.tasks.members import NO_MEMBERS, Coordinator, ask_members, has_pending, probe
 from protocol.control.operator_requests import ProbeTasks, ReadRecords, RetryPhase
-from protocol.control.tasks import CANCELLED, BulkResult, controlled_states
+from protocol.control.tasks import CANCELLED, BulkResult, TaskAction, controlled_states
 from protocol.errors import Refused, SnapshotError, describe
 from protocol.history.summaries import DONE
 from protocol.limits import TASKS_PER_PROBE_MAX
 from protocol.offline.history import Lookup
-from protocol.offline.tasks import list_tasks, query_of
+from protocol.offline.tasks import TaskList, list_tasks, query_of
 from protocol.storage.listing import list_sizes
 
 if TYPE_CHECKING:
-    from coordinator.runtime.tasks.controls import Controls
     from coordinator.runtime.tasks.detector import Detector
-    from coordinator.runtime.tasks.members import Coordinator
     from coordinator.runtime.tasks.timers import TaskTimers
-    from protocol.control.tasks import TaskAction
     from protocol.offline.task_census import Remaining
-    from protocol.offline.tasks import TaskList
     from protocol.ports import ObjectStore
     from protocol.task_selection import TaskSelection
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from coordinator.leader.events import CommandRequested
 from coordinator.ledger.commands import ControlTasksCommand, TasksEndedCommand, sentence
-from protocol.control.tasks import CANCELLED
+from protocol.control.tasks import CANCELLED, TaskControl, TaskMode
 from protocol.errors import Refused
 from protocol.limits import COMMAND_BYTES_MAX
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     from coordinator.runtime.tasks.detector import Detector
     from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.tasks import TaskControl, TaskMode
 
 _COMMAND_SECONDS: Final = 15.0
 _RETRY_SECONDS: Final = 0.5

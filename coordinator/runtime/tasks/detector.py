@@ -13,7 +13,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias
 
 from coordinator.leader.task_watch import Barrier, TaskWatch
-from coordinator.runtime.tasks.members import has_pending, probe
+from coordinator.runtime.tasks.members import Coordinator, has_pending, probe
 from protocol.control.operator_requests import ProbeTasks
 from protocol.control.tasks import CANCELLED
 from protocol.epochs.stored import read_outline
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
     from coordinator.ledger import EpochRecord
-    from coordinator.runtime.tasks.members import Coordinator
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.tasks")

@@ -8,16 +8,14 @@ from itertools import batched
 from operator import xor
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from coordinator.runtime.tasks.members import ask_members
-from protocol.control.at_stake import AtStake
+from coordinator.runtime.tasks.members import Coordinator, ask_members
+from protocol.control.at_stake import AtStake, TaskAtStake
 from protocol.control.operator_requests import ReadStakes
 from protocol.previews import Consequence, counted, id_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.at_stake import TaskAtStake
     from protocol.control.tasks import BulkResult, TaskAction
 
 _TASKS_PER_REQUEST: Final = 200

@@ -13,7 +13,7 @@ from coordinator.runtime.tasks.aftermath import (
     failures_in,
     matters_to_cancellation,
 )
-from coordinator.runtime.tasks.members import ask_members
+from coordinator.runtime.tasks.members import Coordinator, ask_members
 from protocol.control.operator_requests import ReadRecords
 from protocol.control.tasks import CANCELLED, DeletedTimer, TaskEffect, TaskFailure, TaskUsage
 from protocol.errors import SnapshotError, describe
@@ -26,7 +26,6 @@ from protocol.storage.listing import list_sizes
 from protocol.task_counts import TaskCounts
 
 if TYPE_CHECKING:
-    from coordinator.runtime.tasks.members import Coordinator
     from protocol.ports import ObjectStore
 
 _READ_SECONDS: Final = 20.0

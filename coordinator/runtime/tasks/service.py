@@ -16,14 +16,14 @@ import msgspec
 from coordinator.runtime.tasks.bulk import BulkActions
 from coordinator.runtime.tasks.controls import Controls
 from coordinator.runtime.tasks.detector import Detector, Verdict
-from coordinator.runtime.tasks.members import NO_MEMBERS, has_pending, probe
+from coordinator.runtime.tasks.members import NO_MEMBERS, Coordinator, has_pending, probe
 from coordinator.runtime.tasks.recorded import read_recorded
 from coordinator.runtime.tasks.resumes import Resumes
 from coordinator.runtime.tasks.timers import TaskTimers
 from coordinator.runtime.tasks.view import TaskView
-from protocol.control.messages import TaskAnswered
+from protocol.control.messages import AskTasks, TaskAnswered
 from protocol.control.operator_requests import ProbeTasks
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, BulkResult, TaskStatus
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, BulkResult, TaskAction, TaskMode, TaskRequest, TaskStatus
 from protocol.epochs.course import PROGRAM
 from protocol.errors import Refused, describe
 from protocol.limits import TASK_REQUESTS_MAX, TOKEN_CHARS_MAX
@@ -32,9 +32,6 @@ from protocol.offline.task_census import Remaining
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.messages import AskTasks
-    from protocol.control.tasks import TaskAction, TaskMode, TaskRequest
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.tasks")

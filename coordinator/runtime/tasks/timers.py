@@ -7,14 +7,14 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from protocol.control.tasks import DeletedTimer, LeftTimer
-from protocol.envelope import task_of
+from protocol.control.tasks import BulkResult, DeletedTimer, LeftTimer
+from protocol.envelope import Envelope, task_of
 from protocol.epochs.stored import read_outline
 from protocol.errors import SnapshotError
 from protocol.headers import CLEANUP, labels_in
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
 from protocol.offline.reader import EpochReader
-from protocol.offline.task_census import all_timers
+from protocol.offline.task_census import Remaining, all_timers
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -22,9 +22,6 @@ if TYPE_CHECKING:
     from coordinator.ledger import EpochRecord
     from coordinator.runtime.tasks.detector import Detector
     from coordinator.runtime.tasks.members import Coordinator
-    from protocol.control.tasks import BulkResult
-    from protocol.envelope import Envelope
-    from protocol.offline.task_census import Remaining
     from protocol.ports import ObjectStore
 
 _EPOCH_SECONDS: Final = 15

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from coordinator.runtime.tasks.members import has_pending, work_of
-from protocol.control.task_reports import counts_by_kind, unfinished_by_kind
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskStatus
+from coordinator.runtime.tasks.members import Answers, has_pending, work_of
+from protocol.control.task_reports import TaskReport, counts_by_kind, unfinished_by_kind
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, DeletedTimer, TaskControl, TaskFailure, TaskStatus
 from protocol.history.records import RUNNING, UNDONE, WAITING
 from protocol.history.summaries import DONE, FAILED
 from protocol.limits import TASK_ITEMS_SHOWN_MAX
@@ -16,10 +16,7 @@ from protocol.task_counts import TaskCounts, sum_counts
 
 if TYPE_CHECKING:
     from coordinator.runtime.tasks.detector import Verdict
-    from coordinator.runtime.tasks.members import Answers
     from coordinator.runtime.tasks.recorded import Recorded
-    from protocol.control.task_reports import TaskReport
-    from protocol.control.tasks import DeletedTimer, TaskControl, TaskFailure
 
 
 class TaskView:

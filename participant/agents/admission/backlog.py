@@ -16,12 +16,11 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.hosting.host import decode_envelope
+from participant.agents.hosting.host import AgentHost, decode_envelope
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Iterator
 
-    from participant.agents.hosting.host import AgentHost
     from protocol.envelope import Envelope
 
 _SEARCHED_MAX: Final = 8

@@ -20,7 +20,7 @@ from participant.agents.admission.breaker import Breaker
 from participant.agents.admission.fair_queue import Flow, Group
 from participant.agents.admission.throttle import Line, PermitWait, Throttle
 from participant.agents.messaging.message_types import RESERVED_PREFIX
-from protocol.envelope import priority_of
+from protocol.envelope import Envelope, priority_of
 from protocol.headers import labels_in
 from protocol.limits import QUEUEING_TENANTS_MAX, STEPS_MAX
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 
     from participant.agents.hosting.host import AgentHost
-    from protocol.envelope import Envelope
 
 _QUEUEING_SHARE: Final = 8
 """A group's queueing turns are about ``max_steps`` divided by this: enough to refill freed slots immediately."""

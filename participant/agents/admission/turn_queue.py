@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.admission.fair_queue import FairQueue, Flow
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
 from protocol.calls import SIGNAL
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Container
 
     from participant.agents.admission.backlog import Backlog
-    from participant.agents.admission.fair_queue import Flow
     from participant.agents.admission.flows import Flows
     from participant.agents.hosting.host import AgentHost
     from participant.agents.mailbox.task_controls import TaskControls

@@ -19,12 +19,11 @@ from participant.agents.replay import before_commit
 from participant.agents.steps.side_effects import side_effects
 from participant.agents.steps.write_offs import standing_effects
 from participant.state.held import has_changed
-from protocol.epochs.journal import OUTPUT, REPLY, SEND
+from protocol.epochs.journal import OUTPUT, REPLY, SEND, FinishedStep
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from protocol.epochs.journal import FinishedStep
 
 
 def has_made_changes(context: Context) -> bool:

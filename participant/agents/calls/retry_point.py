@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from participant.agents.agent import Handler
+from participant.agents.agent import Agent, Handler
 from participant.agents.calls.errors import Rejected
 from participant.agents.undo.values import StateOverlay, reverse_changes
 from participant.state.held import has_changed
@@ -31,7 +31,6 @@ from protocol.limits import REPLIES_BYTES_MAX
 from protocol.undo.records import Changes
 
 if TYPE_CHECKING:
-    from participant.agents.agent import Agent
     from participant.agents.context import Context
     from participant.state.fields import AgentState
 

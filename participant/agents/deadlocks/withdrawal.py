@@ -25,14 +25,13 @@ from participant.agents.endings import half_done
 from participant.agents.endings.overtaken import is_managed
 from participant.agents.failures.policies import ENDLESS
 from participant.agents.mailbox.cancelling import mark_of
-from participant.agents.steps.side_effects import side_effects
+from participant.agents.steps.side_effects import Effects, side_effects
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 
 if TYPE_CHECKING:
     from participant.agents.deadlocks.probes import Probe, Wait
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
-    from participant.agents.steps.side_effects import Effects
     from protocol.epochs.journal import FinishedStep
 
 LAPS: Final = 2

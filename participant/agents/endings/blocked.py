@@ -16,11 +16,11 @@ from blake3 import blake3
 from participant.agents.replay.history import calls_in, failed_calls_in
 from participant.agents.replay.variation import difference_id
 from participant.agents.sagas.stored import compensated_in, stored_actions, told_apart
-from participant.agents.steps.side_effects import Effect, has_acted, side_effects
-from participant.effects.entries import Kind, State, plain_name, step_around
+from participant.agents.steps.side_effects import Effect, Effects, has_acted, side_effects
+from participant.effects.entries import Entry, Kind, State, plain_name, step_around
 from protocol.calls import CALL, UNDO_PREFIX, decode_note
 from protocol.control.alerts import one_line
-from protocol.control.blocked_turns import BlockedTurn, SideEffect
+from protocol.control.blocked_turns import BlockedTurn, Cause, SideEffect
 from protocol.epochs.journal import OUTPUT, RECEIVE, REPLY, SEND
 from protocol.limits import REASON_CHARS_MAX
 
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.steps.side_effects import Effects
-    from participant.effects.entries import Entry
-    from protocol.control.blocked_turns import Cause
 
 _SHOWN_ANSWERS: Final = {msgspec.msgpack.encode(answer): f"the answer {answer}" for answer in (True, False)}
 """Any other answer may be a secret."""

@@ -25,8 +25,8 @@ from participant.agents.mailbox.cancelling import mark_of, why_left_out
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.sagas.stored import compensated_by_any_run
 from participant.agents.steps.nested import top_of
-from participant.agents.steps.rules import IN_ACTION
-from participant.agents.steps.side_effects import advise_repeatable, describe_effects
+from participant.agents.steps.rules import IN_ACTION, StepCall
+from participant.agents.steps.side_effects import Effects, advise_repeatable, describe_effects
 from participant.agents.steps.write_offs import standing_effects
 from participant.effects.entries import Kind, plain_name
 from protocol import checks
@@ -35,8 +35,6 @@ from protocol.calls import UNDO_PREFIX
 if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.turn import Turn
-    from participant.agents.steps.rules import StepCall
-    from participant.agents.steps.side_effects import Effects
 
 
 def applies_to(turn: Turn) -> bool:

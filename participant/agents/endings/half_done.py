@@ -23,21 +23,18 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from participant.agents.endings.overtaken import is_managed
-from participant.agents.failures.policies import DEFAULT_RETRY, ENDLESS, Retry, Stop
+from participant.agents.failures.policies import DEFAULT_RETRY, ENDLESS, FailurePolicy, Retry, Stop
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.messaging.messages import encode_envelope
-from participant.agents.scheduling.timers import is_occurrence, key_of
+from participant.agents.scheduling.timers import Change, is_occurrence, key_of
 from participant.agents.steps.failed_steps import is_recorded_failure
-from participant.agents.steps.side_effects import describe_effects, side_effects
+from participant.agents.steps.side_effects import Effects, describe_effects, side_effects
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.agents.failures.policies import FailurePolicy
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
-    from participant.agents.scheduling.timers import Change
-    from participant.agents.steps.side_effects import Effects
     from protocol.envelope import Envelope
 
 

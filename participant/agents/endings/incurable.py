@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING
 
 from participant.agents.steps.side_effects import side_effects
 from protocol.calls import CALL, decode_note
-from protocol.epochs.journal import OUTPUT, REPLY, SEND
+from protocol.epochs.journal import OUTPUT, REPLY, SEND, FinishedStep
 from protocol.errors import is_incurable
 
 if TYPE_CHECKING:
     from participant.agents.hosting.turn import Turn
-    from protocol.epochs.journal import FinishedStep
 
 
 def cannot_be_cured(turn: Turn, error: BaseException) -> bool:

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from protocol.headers import RENUMBERED
+from protocol.headers import RENUMBERED, Headers
 from protocol.outputs.output import doubtful_id
 
 if TYPE_CHECKING:
     from protocol.envelope import Timer
-    from protocol.headers import Headers
 
 _AFTER_TIMER: Final = (RENUMBERED, "after a timer")
 

@@ -17,13 +17,12 @@ from protocol import checks
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.errors import ConfigError
 from protocol.ids import MESSAGE_ID_BYTES
-from protocol.outputs.output import DOUBTFUL_PREFIX, retried_id
+from protocol.outputs.output import DOUBTFUL_PREFIX, Output, retried_id
 
 if TYPE_CHECKING:
     from collections.abc import Container
 
     from participant.agents.context import Context
-    from protocol.outputs.output import Output
 
 OUTPUT_TYPE: Final = RESERVED_PREFIX + "output"
 

@@ -15,7 +15,7 @@ from blake3 import blake3
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.scheduling.timers import note_fired
 from protocol.calls import CALL
-from protocol.epochs.journal import SEND
+from protocol.epochs.journal import SEND, FinishedStep
 from protocol.epochs.manifest import StopCause
 from protocol.errors import Refused
 from protocol.ids import MESSAGE_ID_BYTES
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from participant.agents.scheduling.timers import TimerHost
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
-    from protocol.epochs.journal import FinishedStep
 
     class DeadLetterHost(TimerHost, Protocol):
         """The members of `AgentHost` that dead letters use."""

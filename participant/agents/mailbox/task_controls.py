@@ -23,16 +23,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.mailbox.cancelling import mark_of, new_mark, put_mark
 from protocol.calls import UNDO_PREFIX
-from protocol.control.tasks import CANCELLED, PAUSED, RESUMED
-from protocol.envelope import task_of
+from protocol.control.tasks import CANCELLED, PAUSED, RESUMED, TaskControl
+from protocol.envelope import Envelope, task_of
 from protocol.headers import CLEANUP, SAGA_CALL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from participant.agents.hosting.interface import MailboxHost
-    from protocol.control.tasks import TaskControl
-    from protocol.envelope import Envelope
 
 
 class _Skipped(NamedTuple):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from protocol.history.records import Turn, encode_turn, left_out, mapped, without_type
+from protocol.history.records import Step, Turn, encode_turn, left_out, mapped, without_type
 from protocol.limits import KIB, MIB
 
 if TYPE_CHECKING:
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from participant.agents.replay.ports import Run
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep, Position
-    from protocol.history.records import Step
 
 RECORD_BYTES_MAX: Final = 256 * KIB
 """Longer records are truncated: they are only for display, and stay in memory until the next epoch."""

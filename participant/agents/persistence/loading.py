@@ -21,7 +21,7 @@ from participant.legacy.unions import load_field
 from participant.state.cells import WholeCell
 from participant.state.encoding.saved_names import with_saved_names
 from participant.state.encoding.schema import UnknownFieldsError, encode
-from participant.state.encoding.serializers import pickle_bytes
+from participant.state.encoding.serializers import PickleAllowed, pickle_bytes
 from participant.state.history import CutClock
 from participant.state.warn_once import warn_once
 from protocol.calls import UNDO_FIELD
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from participant.agents.agent import Agent
     from participant.agents.context import Context
-    from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import AgentState
 
 

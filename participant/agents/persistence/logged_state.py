@@ -16,7 +16,7 @@ from participant.agents.persistence.migration_turn import OldState
 from participant.agents.persistence.migrations import SavedField
 from participant.legacy.unions import is_checked
 from participant.state.cells import PlainCell
-from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS, UNSET
+from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS, UNSET, Change
 from participant.state.encoding.schema import ENCODER
 from participant.state.forms import apply_edits
 from participant.state.keyed_state import KeyedState
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.agents.agent import Agent
-    from participant.state.changes import Change
 
 _pairs: Final = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, msgspec.Raw]]).decode
 

@@ -11,23 +11,21 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 from blake3 import blake3
 
-from participant.agents.agent import Handler
+from participant.agents.agent import Agent, Handler
 from participant.agents.messaging.messages import encode_envelope
 from participant.agents.persistence.loading import load_fields, needs_turn, scratch_agent, upgraded_in_turn
 from participant.agents.persistence.migrations import MigrationFailed, SavedField
 from participant.state.cells import WholeCell
 from participant.state.keyed_state import KeyedState
 from protocol.envelope import MIGRATION_TYPE, Envelope
-from protocol.ids import MESSAGE_ID_BYTES
+from protocol.ids import MESSAGE_ID_BYTES, AgentId
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.agents.agent import Agent
     from participant.agents.context import Context
     from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import Value
-    from protocol.ids import AgentId
 
 
 class OldState(msgspec.Struct, frozen=True):

@@ -36,11 +36,11 @@ Rules:
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from participant.state.encoding.schema import encode
-from participant.state.encoding.serializers import unpickle
+from participant.state.encoding.serializers import PickleAllowed, unpickle
 from protocol.epochs.contents import decode_keys, decode_segment, decode_value
 from protocol.errors import RecoveryError, describe
 from protocol.offline.reader import hashable
@@ -48,10 +48,6 @@ from protocol.restore.plan import version_problem
 from protocol.values import arrays
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from participant.state.encoding.serializers import PickleAllowed
-
     Step: TypeAlias = Callable[..., Any]
 
 

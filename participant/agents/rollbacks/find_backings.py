@@ -18,13 +18,12 @@ from participant.agents.replay.history import Standing, decode_page
 from participant.agents.rollbacks.backings import Backing
 from participant.agents.rollbacks.turn_order import read_backers, read_sent_by
 from participant.agents.rollbacks.undone_effects import find_effects
-from participant.effects.entries import LEFT_OVER, Kind
+from participant.effects.entries import LEFT_OVER, Entry, Kind
 from participant.effects.left_out import left_out_by
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator, Sequence
 
-    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
 
 _CALL_DEPTH_MAX: Final = 32

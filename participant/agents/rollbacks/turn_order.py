@@ -26,7 +26,7 @@ import msgspec
 from participant.agents.endings import half_done
 from participant.agents.messaging.messages import child_id
 from participant.agents.scheduling.timers import is_occurrence, is_tick
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.ids import MESSAGE_ID_BYTES
 from protocol.sources import READER_KIND_PREFIX
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from protocol.envelope import Envelope
 
 LINKS_MAX: Final = 128
 """The turns that one side effect records. They take 1 kB, in its entry and in the agent's memory."""

@@ -18,13 +18,12 @@ from blake3 import blake3
 
 from participant.agents.replay.history import decode_page
 from participant.agents.steps.side_effects import has_acted
-from participant.effects.entries import LEFT_OVER, Kind, shown_call, step_around
+from participant.effects.entries import LEFT_OVER, Entry, Kind, shown_call, step_around
 from protocol.control.blocked_turns import BlockedTurn, SideEffect
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
     from protocol.envelope import Envelope
     from protocol.restore.ancestry import Ancestry

@@ -42,7 +42,7 @@ from participant.agents.scheduling import timers
 from participant.agents.steps.rules import PLAIN, Parking
 from participant.agents.steps.side_effects import side_effects
 from protocol.calls import UNDO_PREFIX
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, Envelope
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from participant.agents.hosting.turn import Turn
     from participant.agents.rollbacks.backings import Backings
     from participant.agents.rollbacks.undone_effects import UndoneEffect
-    from protocol.envelope import Envelope
     from protocol.restore.ancestry import Ancestry
 
 WAIT_NS: Final = 10_000_000_000

@@ -13,26 +13,22 @@ from __future__ import annotations
 import inspect
 from contextlib import suppress
 from functools import partial
-from types import FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.failures.policies import ENDLESS
-from participant.agents.sagas.arguments import CannotCompensate
+from participant.agents.sagas.arguments import Arguments, CannotCompensate
 from participant.agents.steps.binding import binding_error
 from participant.agents.steps.codec import Codec
-from participant.agents.steps.options import OPTION_NAMES, describe_function
-from participant.agents.steps.rules import EVERYTHING, REFUSE, InDoubt, WithSteps
+from participant.agents.steps.options import OPTION_NAMES, StepOptions, describe_function
+from participant.agents.steps.rules import EVERYTHING, REFUSE, InDoubt, StepCall, WithSteps
 from participant.effects.entries import shown_arguments
 from protocol.errors import misuse
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
-    from types import CellType, CodeType
 
     from participant.agents.context import Context
-    from participant.agents.sagas.arguments import Arguments
-    from participant.agents.steps.options import StepOptions
-    from participant.agents.steps.rules import StepCall
 
 _ACTION_TOKEN: Final = "action_token"  # noqa: S105 - the name of a parameter
 _ACTION_RESULT: Final = "action_result"

@@ -18,18 +18,16 @@ from participant.agents.calls.errors import CallCancelled, Rejected, is_repairab
 from participant.agents.sagas.saga import Saga
 from participant.agents.sagas.stored import compensated_by_any_run
 from participant.agents.steps.rules import StepFailed
-from participant.agents.steps.side_effects import advise_giving_up, side_effects
+from participant.agents.steps.side_effects import Effects, advise_giving_up, side_effects
 from participant.effects.entries import step_around
 from participant.state.held import changes_so_far
-from protocol.calls import CALL, CANCELLED
+from protocol.calls import CALL, CANCELLED, Answer
 from protocol.errors import describe
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container
 
     from participant.agents.context import Context
-    from participant.agents.steps.side_effects import Effects
-    from protocol.calls import Answer
     from protocol.epochs.journal import Position
 
 

@@ -15,18 +15,16 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.replay.history import actions_in
-from participant.effects.entries import Kind, shown_call, step_around
+from participant.effects.entries import Entry, Kind, shown_call, step_around
 from protocol.calls import CALL
 from protocol.control.alerts import one_line
-from protocol.epochs.journal import Position
+from protocol.epochs.journal import FinishedStep, Position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
-    from protocol.epochs.journal import FinishedStep
 
 _NAMED_MAX: Final = 8
 _STANDING_MAX: Final = 50

@@ -21,15 +21,13 @@ from participant.agents.steps.other_turns import has_equal_arguments, has_equal_
 from participant.agents.steps.owners import is_another
 from participant.effects.entries import UNKNOWN_ARGUMENTS, Kind, State, plain_name, same_objects, took_effect
 from protocol.calls import chat_message_id
-from protocol.epochs.journal import GIVEN, REPORTS_FAILURE, WROTE, note_in
-from protocol.undo.records import Effect, UndoneTask
+from protocol.epochs.journal import GIVEN, REPORTS_FAILURE, WROTE, FinishedStep, Position, note_in
+from protocol.undo.records import Effect, Record, UndoneTask
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
     from participant.agents.replay.history import RecordedCall
-    from protocol.epochs.journal import FinishedStep, Position
-    from protocol.undo.records import Record
 
 
 def effect_of(call: RecordedCall, token: str) -> Effect:

@@ -34,7 +34,7 @@ from protocol.history.records import REDONE, UNDONE
 from protocol.limits import UNDO_PAUSES, UNDO_QUERY_SECONDS, UNDO_ROWS_MAX
 from protocol.undo.cascade import Cascade, newest_input, require_previewed, require_undo, start_of
 from protocol.undo.orders import Copy, Look, Move, Redo, RestoreFiles, Rewind, Undo, Whole, read_answer, refusal
-from protocol.undo.records import Trees
+from protocol.undo.records import Timers, Trees
 from protocol.undo.report import AgentChange, FileReport, UndoReport
 
 if TYPE_CHECKING:
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.undo.manager import UndoManager
-    from protocol.undo.records import Timers
 
 log = logging.getLogger("cleancut.participant.turns")
 

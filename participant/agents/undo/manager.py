@@ -23,7 +23,7 @@ from participant.agents.undo.stack import UndoStack
 from participant.agents.undo.values import reverse_changes
 from protocol.calls import CALL, MOVE_TYPE, UNDO_PREFIX, decode_note, encode
 from protocol.envelope import MIGRATION_TYPE, START_TYPE, Envelope, Timer
-from protocol.epochs.journal import ROUND
+from protocol.epochs.journal import ROUND, FinishedStep, Position
 from protocol.headers import RETRY_OF
 from protocol.ids import AgentId
 from protocol.limits import UNDO_RESULTS_BYTES_MAX
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn, TurnResult
     from participant.agents.steps.rules import Call
-    from protocol.epochs.journal import FinishedStep, Position
     from protocol.history.records import Step
 
 

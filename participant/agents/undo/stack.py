@@ -25,7 +25,7 @@ from participant.state.history import DELETED
 from protocol.calls import UNDO_FIELD, encode
 from protocol.envelope import OUTSIDE
 from protocol.limits import UNDO_TURNS_MAX
-from protocol.undo.orders import View
+from protocol.undo.orders import Move, View
 from protocol.undo.records import (
     FILES,
     HEAD,
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.state.fields import AgentState
-    from protocol.undo.orders import Move
 
 
 class UndoTarget(msgspec.Struct):

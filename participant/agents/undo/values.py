@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from participant.state.cells import PlainCell, WholeCell
-from participant.state.changes import NOTHING, UNSET
+from participant.state.changes import NOTHING, UNSET, Change
 from participant.state.encoding.schema import ENCODER
 from participant.state.history import DELETED, MISSING
 from participant.state.keyed_state import KeyedState
@@ -29,7 +29,6 @@ from protocol.calls import UNDO_FIELD
 from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
-    from participant.state.changes import Change
     from participant.state.fields import AgentState
     from protocol.undo.records import Changes
 

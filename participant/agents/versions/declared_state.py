@@ -16,14 +16,13 @@ from participant.state.encoding.protobuf import is_protobuf
 from participant.state.encoding.saved_names import saved_names, with_saved_names
 from participant.state.encoding.schema import encode
 from participant.state.encoding.unknown_fields import name_of
-from participant.state.fields import Keyed, Value
+from participant.state.fields import Field, Keyed, Value
 from participant.state.history import MISSING
 from protocol.calls import UNDO_FIELD
 from protocol.values.field_types import NIL, DeclaredState, FieldType, TypeName
 
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
-    from participant.state.fields import Field
 
 CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
 """Any other default factory may return a new value each time, as ``uuid4`` does."""

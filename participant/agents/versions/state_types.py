@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from participant.agents.versions.catalog import STATE_ENTRY
+from participant.agents.versions.catalog import STATE_ENTRY, Shapes
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from participant.agents.versions.catalog import Shapes
     from protocol.control.catalogs import Catalog
 
 

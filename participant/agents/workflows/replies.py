@@ -19,16 +19,14 @@ from msgspec.structs import replace
 from participant.agents.calls.answers import rejection, signal
 from participant.agents.calls.errors import CallFailed
 from participant.agents.workflows.receipts import requests_in
-from protocol.calls import ANSWER_TYPE, REJECTED, encode
-from protocol.envelope import OUTSIDE
+from protocol.calls import ANSWER_TYPE, REJECTED, Answer, encode
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import REPLY, FinishedStep, Position, result_for_display
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from protocol.calls import Answer
-    from protocol.envelope import Envelope
 
 
 def reply_position(request: Envelope) -> Position:

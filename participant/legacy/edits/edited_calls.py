@@ -10,7 +10,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps import verdicts
-from participant.agents.steps.identity import decode_identity
+from participant.agents.steps.identity import Identity, Place, decode_identity
 from participant.agents.steps.verdicts import Evidence, Verdict, difference_of
 from protocol.calls import CALL
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.calls.journal import Request, RequestIds
-    from participant.agents.steps.identity import Identity, Place
     from protocol.epochs.journal import Position
 
 _LOOK_AHEAD: Final = 64

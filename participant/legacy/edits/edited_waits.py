@@ -22,14 +22,13 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from participant.agents.replay.history import LIMIT
+from participant.agents.replay.history import LIMIT, RecordedCall, ReplayHistory, Traits
 from participant.effects.entries import Kind, intent_digest
 from participant.legacy.edits.removed_waits import RemovedWaits
 from protocol.calls import CALL, encode
 from protocol.epochs.journal import OUTPUT, SEND, Position
 
 if TYPE_CHECKING:
-    from participant.agents.replay.history import RecordedCall, ReplayHistory, Traits
     from participant.agents.steps.matching import Matcher
 
 FOREVER: Final = (1 << 63) - 1

@@ -12,14 +12,13 @@ from __future__ import annotations
 import asyncio  # noqa: TID251 - the only driver in this package
 from typing import TYPE_CHECKING
 
-from participant.agents.replay.history import LIMIT, is_about
+from participant.agents.replay.history import LIMIT, ReplayEvent, is_about
 from participant.effects.entries import Kind, intent_digest
 from participant.legacy.edits.edited_waits import FOREVER, EditedWaits
 from participant.legacy.edits.open_deadlines import OpenDeadlines
 
 if TYPE_CHECKING:
     from participant.agents.replay.events import Wait
-    from participant.agents.replay.history import ReplayEvent
     from participant.agents.steps.rules import Call
     from participant.agents.workflows.deadlines import Deadlines
     from participant.runtime.execution.replay.call_executor import Work

@@ -28,7 +28,7 @@ from participant.agents.persistence.logged_state import OldFields
 from participant.agents.persistence.migration_turn import OldState, decode_old_state
 from participant.agents.persistence.placeholder import PlaceholderAgent
 from participant.legacy.unions import read_field
-from participant.logs.turns.records import CommitRecord
+from participant.logs.turns.records import CommitRecord, TurnRecord
 from participant.state.cells import WholeCell
 from participant.state.changes import NOTHING, UNSET
 from participant.state.keyed_state import KeyedState
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.turns.records import TurnRecord
     from participant.state.encoding.serializers import PickleAllowed
 
 

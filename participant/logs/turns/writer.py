@@ -27,6 +27,7 @@ from participant.logs.turns.records import (
     PositionRecord,
     ProcessStartRecord,
     ReceivedRecord,
+    Record,
     SentRecord,
     SignalsRecord,
     StreamRecord,
@@ -34,17 +35,15 @@ from participant.logs.turns.records import (
     TurnRecord,
     encode_record,
 )
-from protocol.epochs.journal import RECEIVE
+from protocol.epochs.journal import RECEIVE, FinishedStep
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from participant.agents.hosting.turn import TurnResult
-    from participant.logs.turns.records import Record
     from participant.state.changes import Change
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
-    from protocol.epochs.journal import FinishedStep
     from protocol.epochs.manifest import StopCause
 
 _LOGGED = -1

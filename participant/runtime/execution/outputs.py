@@ -28,11 +28,14 @@ from participant.machine.outbox import (
     CutTaken,
     DeliverBatch,
     DiscardOutputs,
+    Durability,
     EndFenced,
     EpochCommitted,
     EpochDropped,
     HoldOutputs,
     Outbox,
+    OutboxEffect,
+    OutboxEvent,
     OutboxReset,
     OutboxTimerFired,
     Outcome,
@@ -49,12 +52,12 @@ from participant.machine.outbox import (
     reject_doubtful,
 )
 from participant.runtime.base.part import Part
-from participant.sinks.base import BatchRefused, SinkError, SinkOutput
+from participant.sinks.base import BatchRefused, Sink, SinkError, SinkOutput
 from participant.sinks.expiry import Expiry
 from protocol.control.alerts import OUTPUT_IN_DOUBT, SINK_FAILING, Alert, one_line
 from protocol.errors import ConfigError, FencedError, RecoveryError
-from protocol.ids import Epoch
-from protocol.outputs.output import FencingToken, OlderIncarnation, output_token
+from protocol.ids import AgentId, ClusterIdentity, Epoch
+from protocol.outputs.output import FencingToken, OlderIncarnation, Output, output_token
 from protocol.system.failpoints import fp
 from protocol.system.uptime import read_clocks
 
@@ -63,15 +66,11 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
-    from participant.machine.outbox import Durability, OutboxEffect, OutboxEvent
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.roster import Roster
-    from participant.sinks.base import Sink
     from protocol.control.rules import Clearance
-    from protocol.ids import AgentId, ClusterIdentity
-    from protocol.outputs.output import Output
     from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.outputs")

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from participant.agents.steps.erasure import erased
 from participant.effects.entries import Kind, State
-from participant.logs.erasure import InputEraser
+from participant.logs.erasure import ErasableLog, InputEraser
 from participant.logs.inputs import TokensRecord, encode_record, numbered
-from participant.runtime.persistence.ledgers.view import Selection
+from participant.runtime.persistence.ledgers.view import LedgerView, Selection
 from participant.runtime.workspaces.erasure import erase_folders
 from participant.runtime.workspaces.pages import pages_to_erase
 from protocol.agent_selection import AgentNames, AgentPattern
@@ -27,7 +27,6 @@ from protocol.system.folder import WORKSPACES_NAME
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.logs.erasure import ErasableLog
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.cluster.control.retention import Retention
@@ -36,7 +35,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.persistence.epochs.key_upkeep import KeyUpkeep
-    from participant.runtime.persistence.ledgers.view import LedgerView
     from participant.runtime.persistence.postgres.erasure import DepartedLog
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.core import Core

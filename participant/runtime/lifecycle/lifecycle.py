@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -39,8 +39,6 @@ from protocol.ports import Transport
 from protocol.system.disk_space import retry_startup
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-
     from participant.runtime.lifecycle.database_mode.open_database import OpenDatabase
     from participant.runtime.lifecycle.database_mode.rejoin import Rejoin
 

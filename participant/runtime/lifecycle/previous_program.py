@@ -22,13 +22,12 @@ from participant.runtime.persistence.disk.processes import NOTED
 from participant.runtime.persistence.disk.turn_base import Outline, read_base
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
-from participant.runtime.shared.program import make_agent
+from participant.runtime.shared.program import Program, make_agent
 from participant.runtime.shared.roster import Roster
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
     from participant.config import ParticipantConfig
-    from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
     from participant.sinks.base import Sink
 

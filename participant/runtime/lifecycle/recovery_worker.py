@@ -27,9 +27,9 @@ from participant.runtime.persistence.disk.processes import NOTED
 from participant.runtime.persistence.epochs.initial_state import BEGINNING_NAME, InitialState
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lifetime import Lifetime
-from participant.runtime.shared.resources import open_resources
+from participant.runtime.shared.resources import Resources, open_resources
 from participant.state.encoding.serializers import allow_own_pickle
-from protocol.control.messages import NewMember, StandInFailed
+from protocol.control.messages import NewMember, StandIn, StandInFailed
 from protocol.errors import ConfigError, RecoveryError, SnapshotError
 from protocol.limits import REASON_CHARS_MAX
 
@@ -42,9 +42,7 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
-    from participant.runtime.shared.resources import Resources
     from participant.sinks.base import SinkOutput
-    from protocol.control.messages import StandIn
     from protocol.outputs.output import FencingToken
 
 log = logging.getLogger("cleancut.participant")

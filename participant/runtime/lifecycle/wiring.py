@@ -85,10 +85,10 @@ from participant.runtime.shared.core import Core
 from participant.runtime.shared.event_stream import EventStream
 from participant.runtime.shared.lease import LeaseManager
 from participant.runtime.shared.lifetime import Lifetime
-from participant.runtime.shared.observer import observed_input
+from participant.runtime.shared.observer import Observer, observed_input
 from protocol.channels.frames import FrameCodec
-from protocol.control.messages import TaskAnswered, TasksChanged
-from protocol.errors import OutboxFull
+from protocol.control.messages import Registered, TaskAnswered, TasksChanged
+from protocol.errors import OutboxFull, SnapshotError
 from protocol.system.disk_space import DiskSpace
 
 if TYPE_CHECKING:
@@ -104,13 +104,10 @@ if TYPE_CHECKING:
     from participant.runtime.lifecycle.erasure import Erasure
     from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
-    from participant.runtime.shared.observer import Observer
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
     from participant.runtime.workspaces.service import WorkspaceService
     from protocol.control.alerts import Restart
-    from protocol.control.messages import Registered
-    from protocol.errors import SnapshotError
     from protocol.outputs.output import Output
 
 

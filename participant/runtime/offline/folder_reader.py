@@ -29,9 +29,9 @@ from participant.legacy.old_logs import old_batches
 from participant.logs import inputs
 from participant.logs.later_input import InputFilter, cuts_in, later_inputs
 from participant.logs.parts import PartName
-from participant.logs.segment import CorruptLog
+from participant.logs.segment import Batch, CorruptLog
 from participant.logs.turns.history import agent_history
-from participant.logs.turns.records import EndedRecord, HistoryRecord, TurnRecord, decode_records, history_in
+from participant.logs.turns.records import EndedRecord, HistoryRecord, Record, TurnRecord, decode_records, history_in
 from participant.runtime.offline.stored_rows import RowRecords, StoredRows
 from participant.runtime.persistence.disk.folder import OWNER_NAME, read_redirect, refuse_newer_format, store_error
 from participant.runtime.persistence.disk.log_files import LogFiles
@@ -49,8 +49,6 @@ from protocol.system.folder import LOG_NAME, OLD_LOG_NAMES
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
 
-    from participant.logs.segment import Batch
-    from participant.logs.turns.records import Record
     from protocol.envelope import Envelope
     from protocol.ports import ObjectStore
     from protocol.restore.ancestry import LeftOut

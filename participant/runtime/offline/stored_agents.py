@@ -10,12 +10,11 @@ from participant.logs.turns.records import BegunRecord, ForgottenRecord
 from participant.runtime.cluster.operators.agent_list import quiet_row, sleeping_turn_row
 from participant.runtime.offline.stored_dead_letters import logged_since_base
 from participant.snapshots.sleepers import is_forgotten
-from protocol.control.operator_requests import Page
+from protocol.control.operator_requests import ListAgents, Page
 from protocol.epochs.stored import StoredEpoch, read_outline
 
 if TYPE_CHECKING:
     from participant.runtime.offline.folder_reader import Logs
-    from protocol.control.operator_requests import ListAgents
     from protocol.ports import ObjectStore
 
 

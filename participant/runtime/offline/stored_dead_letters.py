@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from participant.logs.turns.records import DecidedRecord, EndedRecord, ForgottenRecord, Record, UndeliveredRecord
 from participant.runtime.cluster.operators.failure_answers import letters_page
-from participant.runtime.offline.folder_reader import participants_in, records_after
+from participant.runtime.offline.folder_reader import Logs, participants_in, records_after
 from participant.runtime.persistence.disk.turn_base import BASE_NAME, TurnBase, decode_base
 from protocol.epochs.contents import decode_letters
 from protocol.epochs.packs import ChunkReader
@@ -18,7 +18,6 @@ from protocol.system.reading import read_large
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.runtime.offline.folder_reader import Logs
     from protocol.epochs.dead_letters import Letter
     from protocol.ports import ObjectStore
 

@@ -14,7 +14,7 @@ from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from participant.effects.documents import shown_asleep
-from participant.runtime.offline.folder_reader import questions_page, whole_effects
+from participant.runtime.offline.folder_reader import Logs, questions_page, whole_effects
 from protocol.control.operator_requests import Page, cursor_of, merged, page_of
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import record_in
@@ -25,7 +25,6 @@ from protocol.system.uptime import read_clocks
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.runtime.offline.folder_reader import Logs
     from participant.runtime.persistence.ledgers.view import LedgerView
     from protocol.ports import ObjectStore
 

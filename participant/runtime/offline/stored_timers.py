@@ -6,14 +6,13 @@ from collections import Counter, defaultdict
 from typing import TYPE_CHECKING
 
 from participant.agents.scheduling.timers import key_of, replaced
-from protocol.envelope import task_of
+from protocol.envelope import Envelope, task_of
 from protocol.epochs.stored import read_outline
 from protocol.offline.reader import EpochReader
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from protocol.envelope import Envelope
     from protocol.offline.task_census import TaskCensus
     from protocol.ports import ObjectStore
 

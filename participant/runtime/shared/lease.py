@@ -21,7 +21,7 @@ from participant.machine.lease import EffectLease
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.shared.revocations import RevocationCache
-from protocol.control.messages import LeaseRenewed, RenewLease
+from protocol.control.messages import LeaseRenewed, Registered, RenewLease
 from protocol.epochs.digests import FENCES_PREFIX, fence_key
 from protocol.errors import ObjectMissing, SnapshotError
 from protocol.limits import KIB, SUSPECT_NS
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from participant.runtime.network.connection.client import Control
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.shared.core import Core
-    from protocol.control.messages import Registered
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant")

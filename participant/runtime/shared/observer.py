@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from participant.machine.events import DeliverToAgents, MessageIngested
+from participant.machine.events import DeliverToAgents, Delivery, Effect, Event, MessageIngested
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from participant.agents.failures.policies import DeadLettered, Stopped
     from participant.agents.hosting.host import AgentHost
     from participant.effects.parked import Parked
-    from participant.machine.events import Delivery, Effect, Event
     from participant.runtime.persistence.disk.turn_base import Recovered
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from inspect import signature
 from typing import TYPE_CHECKING, Final
@@ -30,8 +30,6 @@ from protocol.limits import HOSTED_KINDS_MAX
 from protocol.system import open_files
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
     from participant.agents.team import Team
     from participant.hooks import Hook
     from participant.runtime.persistence.disk.turn_base import Outline

@@ -14,9 +14,9 @@ import msgspec
 
 from participant.effects.ledger import EffectLedger
 from participant.logs.recovery import LogIdentity
-from participant.runtime.base.clock import LoopClock
+from participant.runtime.base.clock import Clock, LoopClock
 from participant.runtime.base.threads import in_thread
-from participant.runtime.network.connection.client import ControlClient
+from participant.runtime.network.connection.client import Control, ControlClient
 from participant.runtime.persistence.disk.cluster_ownership import FOLDER_REMEDY, ClusterOwnership
 from participant.runtime.persistence.disk.folder import LocalFolder
 from participant.runtime.persistence.disk.log import Log
@@ -38,9 +38,7 @@ if TYPE_CHECKING:
     from participant.effects.backend import EffectBackend
     from participant.effects.entries import Entry
     from participant.logs.encryption import KeySource
-    from participant.runtime.base.clock import Clock
     from participant.runtime.base.part import Part
-    from participant.runtime.network.connection.client import Control
     from participant.runtime.network.connection.in_database import WorkerControl
     from participant.runtime.network.transports.handshake import ChannelKeys
     from participant.runtime.network.transports.monitoring_port import MonitoringPort

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.threads import in_thread
 from protocol.audit import ROWS_MAX, AuditEntry, Tally
-from protocol.control.messages import AskRevoked
+from protocol.control.messages import AskRevoked, Revoked
 from protocol.errors import SnapshotError
 
 if TYPE_CHECKING:
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
-    from protocol.control.messages import Revoked
 
 log = logging.getLogger("cleancut.participant")
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from protocol.ids import Digest
-from protocol.trees.nodes import content, find
+from protocol.trees.nodes import Get, content, find
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from protocol.trees.merge import ChangeSet
-    from protocol.trees.nodes import Get
 
 
 def missing_appends(get: Get, change_set: ChangeSet, present: str, paths: Iterable[bytes]) -> dict[bytes, bytes]:

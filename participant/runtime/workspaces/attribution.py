@@ -20,14 +20,13 @@ from zlib import crc32
 from protocol.ids import Digest
 from protocol.trees.git import GIT
 from protocol.trees.merge import changed_entries, parents
-from protocol.trees.nodes import walk
+from protocol.trees.nodes import Get, walk
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from pathlib import Path
 
     from participant.runtime.workspaces.folder import Save
-    from protocol.trees.nodes import Get
 
 _CLOCK_REALTIME_COARSE: Final = 5
 _AT_FDCWD: Final = -100

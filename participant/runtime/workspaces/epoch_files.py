@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, cast
 from msgspec.structs import replace
 
 from participant.runtime.workspaces.tree_store import LOST
-from participant.snapshots.shelving import SHARED_BYTES_MIN, shelve
-from protocol.epochs.manifest import Shelf
+from participant.snapshots.shelving import SHARED_BYTES_MIN, ShelfPool, shelve
+from protocol.epochs.manifest import Files, Shelf
 from protocol.errors import RecoveryError
 
 if TYPE_CHECKING:
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from participant.runtime.workspaces.agent_folders import AgentFolders
     from participant.runtime.workspaces.manager import WorkspaceManager
     from participant.snapshots.packing import Chunk, ChunkWriter, Pack
-    from participant.snapshots.shelving import ShelfPool
-    from protocol.epochs.manifest import Files
     from protocol.ids import Digest
 
 log = logging.getLogger("cleancut.participant.files")

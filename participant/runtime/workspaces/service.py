@@ -12,13 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
 
-from participant.machine.events import EpochWanted
+from participant.machine.events import EnterTopology, EpochWanted
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.workspaces.claims import check_pattern
@@ -27,11 +27,11 @@ from participant.runtime.workspaces.ignore import Rules
 from participant.runtime.workspaces.manager import WorkspaceManager
 from participant.runtime.workspaces.note import mark_forgotten, read_note
 from participant.runtime.workspaces.outside_edits import edited_agents
-from participant.runtime.workspaces.pages import Pages
+from participant.runtime.workspaces.pages import Page, Pages
 from participant.runtime.workspaces.scan import OverLimit
 from participant.runtime.workspaces.site import WorkspaceEnvironment
 from participant.runtime.workspaces.tree_store import LOST
-from participant.snapshots.packing import ChunkWriter
+from participant.snapshots.packing import ChunkWriter, Pack
 from participant.snapshots.shelving import ShelfPool
 from participant.state.workspace import WorkspaceField
 from protocol.control.alerts import UNSAVED_FILES, Alert
@@ -41,25 +41,20 @@ from protocol.epochs.shelves import Shelves
 from protocol.errors import FencedError, Refused, SnapshotError, describe
 from protocol.limits import SHARING_AGENTS_MAX
 from protocol.storage.urls import folder_of
+from protocol.system.files import Files as FolderOfFiles
 from protocol.system.files import FolderFiles
 from protocol.system.folder import FORKS_FOLDER, LOCK_NAME, WORKSPACES_NAME
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterator, Sequence
-
     from participant.agents.hosting.host import AgentHost
     from participant.agents.persistence.files import FilesAtCut
     from participant.config import ParticipantConfig
-    from participant.machine.events import EnterTopology
     from participant.runtime.cluster.control.retention import Retention
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
-    from participant.runtime.workspaces.pages import Page
-    from participant.snapshots.packing import Pack
-    from protocol.system.files import Files as FolderOfFiles
 
 log = logging.getLogger("cleancut.participant.files")
 

@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING
 from participant.runtime.workspaces.claims import folder_of
 from participant.runtime.workspaces.note import Heartbeat
 from participant.runtime.workspaces.pages import Pages
-from protocol.system.files import FolderFiles
+from protocol.system.files import Files, FolderFiles
 from protocol.system.folder import WORKSPACES_NAME
 
 if TYPE_CHECKING:
     from participant.state.workspace import WorkspaceField
     from protocol.ports import ObjectStore
-    from protocol.system.files import Files
 
 
 class WorkspaceEnvironment:

@@ -22,7 +22,7 @@ from blake3 import blake3
 from participant.agents.steps.arguments import replace_text
 from participant.agents.steps.heuristics.forms import bound_values
 from participant.agents.steps.nested import InnerContext, top_of
-from participant.agents.steps.rules import NotDone, StepCall, finished_of
+from participant.agents.steps.rules import Call, NotDone, StepCall, finished_of
 from participant.agents.steps.spec import spec_of
 from participant.effects.entries import intent_digest, plain_name
 from participant.legacy.digests import values_bound_to
@@ -33,7 +33,7 @@ from participant.runtime.workspaces.access import FileAccess, current_access
 from participant.runtime.workspaces.appends import missing_appends
 from participant.runtime.workspaces.tracker import ChangeTracker, Step
 from participant.runtime.workspaces.tree_store import LOST, TreeStore
-from protocol.epochs.journal import GIVEN, WROTE, note_in
+from protocol.epochs.journal import GIVEN, WROTE, FinishedStep, Position, note_in
 from protocol.errors import RecoveryError, SnapshotError, StoreError, describe
 from protocol.limits import LEFT_PROGRAMS_SECONDS
 from protocol.trees.merge import changed_paths, with_paths_from
@@ -43,9 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container
 
     from participant.agents.context import Context
-    from participant.agents.steps.rules import Call
     from participant.runtime.workspaces.agent_folders import AgentFolders
-    from protocol.epochs.journal import FinishedStep, Position
     from protocol.epochs.manifest import FileChange
 
 log = logging.getLogger("cleancut.participant.files")

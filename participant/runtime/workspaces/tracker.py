@@ -25,21 +25,19 @@ from participant.runtime.workspaces.access import WHOLE
 from participant.runtime.workspaces.note import PARKED, STEPS_MAX
 from participant.runtime.workspaces.tree_store import LOST
 from participant.runtime.workspaces.unsaved_repository import committed_files
-from participant.runtime.workspaces.working_copy import shown_paths
+from participant.runtime.workspaces.working_copy import WorkingCopy, shown_paths
 from protocol.epochs.manifest import FileChange
 from protocol.ids import Digest
 from protocol.trees import journal, merge
 from protocol.trees.git import GIT
 from protocol.trees.journal import CHECKOUT, COMMIT, FAILED, HANDLER, IN_SYNC, INTERRUPTED, OUTSIDE, STEP, Entangled
-from protocol.trees.merge import ChangeSet
+from protocol.trees.merge import ChangeSet, Merged
 from protocol.trees.nodes import EMPTY, below, find
 from protocol.trees.revert import Change, Reverted, revert_safely
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Container, Sequence
 
-    from participant.runtime.workspaces.working_copy import WorkingCopy
-    from protocol.trees.merge import Merged
     from protocol.undo.report import ConflictReason
 
 _UNDO: Final = b"undo"

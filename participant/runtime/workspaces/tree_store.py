@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.runtime.workspaces.pages import PageHeader
-from participant.snapshots.shelving import reusable_shelves
-from protocol.epochs.manifest import EditedPath, Files
+from participant.runtime.workspaces.pages import Page, PageHeader, Pages
+from participant.snapshots.shelving import ShelfPool, reusable_shelves
+from protocol.epochs.manifest import EditedPath, FileChange, Files, Replaced
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.shelves import Shelves, spans
 from protocol.errors import ObjectCorrupt, ObjectMissing
@@ -29,17 +29,13 @@ from protocol.ids import Digest
 from protocol.limits import MIB
 from protocol.trees.journal import OUTSIDE, Journal, newest_edits, paths_of
 from protocol.trees.merge import revert
-from protocol.trees.nodes import EMPTY, blobs, is_node, nodes
+from protocol.trees.nodes import EMPTY, Get, blobs, is_node, nodes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from participant.agents.persistence.files import RequiredFiles
-    from participant.runtime.workspaces.pages import Page, Pages
     from participant.runtime.workspaces.site import WorkspaceEnvironment
-    from participant.snapshots.shelving import ShelfPool
-    from protocol.epochs.manifest import FileChange, Replaced
-    from protocol.trees.nodes import Get
 
 log = logging.getLogger("cleancut.participant.files")
 

@@ -22,7 +22,7 @@ from protocol.limits import UNDO_ROWS_MAX
 from protocol.trees import merge
 from protocol.trees.diff import as_text, differences
 from protocol.trees.git import GIT
-from protocol.trees.nodes import EMPTY, content, walk
+from protocol.trees.nodes import EMPTY, Get, content, walk
 from protocol.undo.report import ChangedFile, ConflictReason, FileConflict, FileReport
 
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from participant.runtime.workspaces.agent_folders import AgentFolders
     from participant.runtime.workspaces.tracker import ChangeTracker
     from protocol.trees.merge import ChangeSet
-    from protocol.trees.nodes import Get
     from protocol.undo.records import Trees
 
     _Undone: TypeAlias = tuple[ChangeSet, dict[bytes, ConflictReason]]

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from participant.runtime.workspaces import attribution, children
-from participant.runtime.workspaces.folder import Save
+from participant.runtime.workspaces.folder import Folder, Save
 from participant.runtime.workspaces.note import (
     PARKED,
     UNSAVED_MAX,
     FolderNote,
+    Heartbeat,
     JournalGap,
     down_since,
     newest_gap,
@@ -33,7 +34,7 @@ from participant.runtime.workspaces.note import (
     read_note,
     write_note,
 )
-from participant.runtime.workspaces.tree_store import LOST
+from participant.runtime.workspaces.tree_store import LOST, TreeStore
 from participant.state.strict import StrictError
 from participant.state.warn_once import warn_once
 from protocol import checks
@@ -52,6 +53,8 @@ from protocol.trees.journal import (
     INTERRUPTED,
     OUTSIDE,
     ROLLBACK,
+    Journal,
+    Rollback,
     by_agent,
     paths_of,
 )
@@ -62,10 +65,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Container, Sequence
 
     from participant.runtime.workspaces.claims import Claim
-    from participant.runtime.workspaces.folder import Folder
-    from participant.runtime.workspaces.note import Heartbeat
-    from participant.runtime.workspaces.tree_store import TreeStore
-    from protocol.trees.journal import Journal, Rollback
 
 _PATHS_SHOWN: Final = 10
 

@@ -12,25 +12,22 @@ import msgspec
 
 from participant.snapshots.keys.runs import Batch, Block, ReplyLocation, RunWriter, SortedRun, is_small
 from participant.snapshots.keys.table import KeyTable, Segment
-from participant.snapshots.packing import run_to_completion
+from participant.snapshots.packing import EncodingLimits, run_to_completion
 from protocol.calls import encode
 from protocol.epochs import key_runs
 from protocol.epochs.contents import decode_replies
-from protocol.epochs.key_runs import DEPARTED_OWNER, NO_DIGEST, UNKNOWN_OWNER, Row, owner_of, owners_in
+from protocol.epochs.key_runs import DEPARTED_OWNER, NO_DIGEST, UNKNOWN_OWNER, Row, StoredRun, owner_of, owners_in
 from protocol.epochs.layers import placed_by_name
 from protocol.errors import ObjectCorrupt, ObjectMissing
 from protocol.limits import REPLIES_BYTES_MAX
-from protocol.shards import NO_SHARDS
+from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from participant.snapshots.packing import EncodingLimits
     from participant.snapshots.scratch import NewScratch
-    from protocol.epochs.key_runs import StoredRun
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
     from protocol.epochs.packs import ChunkReader
-    from protocol.shards import Shards
 
 
 class Share(NamedTuple):

@@ -13,7 +13,7 @@ from zlib import crc32
 
 import msgspec
 
-from protocol.calls import decode_answer
+from protocol.calls import Answer, decode_answer
 from protocol.epochs.key_runs import ROW, Row, decode_entry, decode_rows
 from protocol.errors import ObjectCorrupt
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 
     from participant.snapshots.packing import EncodingLimits
     from participant.snapshots.scratch import NewScratch, Scratch
-    from protocol.calls import Answer
     from protocol.epochs.manifest import ChunkRef
 
 _PAGE_ROWS: Final = 64

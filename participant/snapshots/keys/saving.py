@@ -7,16 +7,14 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.snapshots.keys.runs import Batch, RunWriter, is_small
-from participant.snapshots.packing import Chunk
+from participant.snapshots.keys.runs import Batch, Block, RunWriter, SortedRun, is_small
+from participant.snapshots.packing import Chunk, ChunkWriter, EncodingLimits
 from protocol.epochs.key_runs import Header
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Sequence
 
-    from participant.snapshots.keys.runs import Block, SortedRun
     from participant.snapshots.keys.table import Segment
-    from participant.snapshots.packing import ChunkWriter, EncodingLimits
     from participant.snapshots.scratch import NewScratch
     from protocol.epochs.manifest import ChunkRef
 

@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from participant.snapshots.keys.runs import Batch, SortedRun
+from participant.snapshots.keys.runs import Batch, ReplyLocation, SortedRun
 from protocol.calls import encode
 from protocol.epochs.key_runs import (
     DEPARTED_OWNER,
@@ -43,14 +43,12 @@ from protocol.epochs.key_runs import (
     owner_of,
     owners_in,
 )
-from protocol.shards import NO_SHARDS
+from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from participant.snapshots.keys.runs import ReplyLocation
     from protocol.epochs.manifest import ChunkRef
-    from protocol.shards import Shards
 
 BATCH_KEYS_MAX: Final = 8_192
 """A batch is sorted in one step, which must be short."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from participant.state.encoding.schema import check_size, depth_is_legal
+from participant.state.encoding.schema import Schema, check_size, depth_is_legal
 from participant.state.long.blocks import Blocks
 from participant.state.long.routes import PART_BYTES_MIN, PARTS_MAX, Route, routes_in
 from participant.state.long.runs import Runs
@@ -25,7 +25,6 @@ from protocol.errors import Unsavable
 
 if TYPE_CHECKING:
     from participant.state.cells import ObjectCell
-    from participant.state.encoding.schema import Schema
     from participant.state.forms import Form
 
 LONG_BLOCKS: Final = 8

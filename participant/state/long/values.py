@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from participant.state.cells import LARGE_CHANGE_BYTES, ObjectCell, warn_of_large_change
-from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS
+from participant.state.changes import DICT_EDITS, LIST_EDITS, NOTHING, SPLIT_EDITS, Change
 from participant.state.history import MISSING, RELEASED
 from participant.state.long import split
 from participant.state.long.blocks import NO_BLOCKS, Blocks
@@ -29,7 +29,6 @@ from participant.state.reachable import reachable_from
 if TYPE_CHECKING:
     import msgspec
 
-    from participant.state.changes import Change
     from participant.state.encoding.serializers import PickleAllowed
     from participant.state.fields import AgentState, Value
     from participant.state.forms import Form

@@ -27,16 +27,16 @@ from participant.agents.scheduling.class_schedules import is_replaced
 from participant.agents.scheduling.timers import is_tick
 from participant.agents.workflows.final_errors import confirmed, last_failure
 from participant.effects.coverage import NONE, is_shared
-from participant.effects.entries import Kind, plain_name
+from participant.effects.entries import Entry, Kind, plain_name
 from participant.runtime.cluster.hosting.trial import try_state
 from participant.runtime.workspaces.manager import WorkspaceManager
 from participant.runtime.workspaces.site import WorkspaceEnvironment
-from participant.snapshots.loading import read_agent
+from participant.snapshots.loading import SavedAgent, read_agent
 from participant.snapshots.sleepers import form_of, is_forgotten
 from participant.state.fields import CutClock
 from participant.testing.check.rehearsal import Rehearsal
 from protocol.calls import UNDO_PREFIX
-from protocol.envelope import MIGRATION_TYPE
+from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.epochs.journal import RECEIVE
 from protocol.epochs.stored import StoredEpoch
 from protocol.errors import describe
@@ -47,14 +47,11 @@ from protocol.sources import READER_KIND_PREFIX
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from participant.effects.entries import Entry
     from participant.runtime.shared.program import Program
-    from participant.snapshots.loading import SavedAgent
     from participant.state.encoding.serializers import PickleAllowed
     from participant.testing.check.report import Report
     from participant.testing.recorded import Ledger
     from participant.workflows.agent import WorkflowAgent
-    from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
     from protocol.epochs.manifest import AgentSnapshot, Manifest
     from protocol.ports import ObjectStore

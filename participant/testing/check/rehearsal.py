@@ -20,7 +20,7 @@ from participant.agents.steps.interrupted import GRAPH_BEGINS
 from participant.agents.steps.rules import StepCall
 from participant.agents.steps.spec import spec_of
 from participant.effects.backend import MemoryEffects
-from participant.effects.entries import Kind, State, plain_name, step_around
+from participant.effects.entries import Entry, Kind, State, plain_name, step_around
 from participant.runtime.base.clock import LoopClock
 from participant.runtime.base.tasks import TaskSet
 from participant.runtime.execution.calls.call_environment import CallEnvironment
@@ -33,10 +33,10 @@ from participant.runtime.execution.steps.runner import StepRunner
 from participant.runtime.shared.user_code.hooks import Hooks
 from participant.testing.check.assumptions import Assumptions, NoSteps
 from protocol.control.blocked_turns import without_particulars
-from protocol.envelope import MIGRATION_TYPE
+from protocol.envelope import MIGRATION_TYPE, Envelope
 from protocol.errors import is_changed_call
 from protocol.outputs.output import FencingToken
-from protocol.restore.ancestry import identity_of
+from protocol.restore.ancestry import Ancestry, identity_of
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterable, Sequence
@@ -44,14 +44,11 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.failures.policies import DeadLettered, RetryAfter, Stopped
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
     from participant.effects.parked import Parked
     from participant.runtime.shared.program import Program
     from participant.testing.check.report import Report
-    from protocol.envelope import Envelope
     from protocol.epochs.journal import Position
     from protocol.epochs.manifest import Manifest
-    from protocol.restore.ancestry import Ancestry
 
 UNDONE_AFTER_COMMIT: Final = "what its open turn did after its next commit, before a rollback"
 _POLL_SECONDS: Final = 0.01

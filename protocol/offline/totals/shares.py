@@ -40,7 +40,7 @@ from protocol.errors import UnknownAgent
 from protocol.limits import MIB
 from protocol.offline.field_paths import FieldPath
 from protocol.offline.field_values import UnreadableField
-from protocol.offline.reader import field_value
+from protocol.offline.reader import EpochReader, field_value
 from protocol.offline.totals.amounts import Amount, amount_of, plus
 from protocol.offline.totals.movements import Pending, Request, Work
 from protocol.values.field_types import FieldType
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, FieldRef
-    from protocol.offline.reader import EpochReader
 
 Read: TypeAlias = "Callable[[Iterable[ChunkRef]], bytes]"
 """Returns the bytes of chunks, joined."""

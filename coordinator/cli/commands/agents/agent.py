@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.dead_letters import forget, resume
 from coordinator.cli.commands.agents.erase import erase
 from coordinator.cli.commands.agents.history import history, list_agents
@@ -18,7 +18,6 @@ from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.previews import send_unasked, show
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 CANCEL_SECONDS: Final = 30.0

@@ -11,7 +11,7 @@ import click
 from coordinator.cli.arguments.command_line import with_connection_flags
 from coordinator.cli.arguments.id_prefixes import expand_prefixes, pages_of, row_of
 from coordinator.cli.arguments.parameter_types import AGENT, DURATION
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.matching import forget_matching, match_option, require_one_selection, yes_option
 from coordinator.cli.commands.agents.steps import DECISION_SECONDS, print_next_page, task_command, warn_unanswered
 from coordinator.cli.display.output import (
@@ -31,7 +31,6 @@ from coordinator.cli.previews import send_as_seen
 from coordinator.cli.sources.stopped import OfflineListings
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 MESSAGE_CHARACTERS_MAX: Final = 50

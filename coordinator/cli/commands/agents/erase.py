@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.matching import confirm, match_option, require_one_selection, yes_option
 from coordinator.cli.display.output import format_time, listed, note, plural, print_json, print_table, say
 from coordinator.cli.display.store_versions import note_earlier_versions
@@ -19,7 +19,6 @@ from coordinator.cli.exits import Exit, Failure
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 _WAIT_SECONDS: Final = 3_610.0

@@ -15,7 +15,7 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import format_time, note, plural, print_json, print_table, say, size
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.epoch_hold import holding
@@ -24,7 +24,6 @@ from coordinator.cli.sources.stored_epoch import reads_a_store
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.cli.arguments.settings import Session
     from coordinator.cli.sources.stored_files import SelectedTree
     from protocol.trees.nodes import Get, TreeEntry
 

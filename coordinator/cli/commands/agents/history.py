@@ -11,7 +11,7 @@ import click
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.search import parse_conditions, print_search
 from coordinator.cli.commands.agents.steps import warn_unanswered
 from coordinator.cli.display.output import field, format_time, items, note, plural, print_json, print_table, say
@@ -24,7 +24,6 @@ from coordinator.cli.sources.stopped import OfflineListings
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 HISTORY_SECONDS = 20.0

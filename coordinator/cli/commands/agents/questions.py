@@ -9,7 +9,7 @@ import click
 
 from coordinator.cli.arguments.id_prefixes import expand_prefixes
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.steps import (
     DECISION_SECONDS,
     parse_json,
@@ -24,7 +24,6 @@ from coordinator.cli.sources.stopped import OfflineListings
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 

@@ -15,7 +15,7 @@ import click
 from coordinator.cli.arguments.command_line import command_with
 from coordinator.cli.arguments.id_prefixes import expand_prefixes, row_of
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.steps_bulk import SETTLE_SECONDS, Filter, called_again, settle_matching
 from coordinator.cli.commands.agents.steps_gap import close_gap
 from coordinator.cli.display.output import field, format_time, items, note, print_json, print_table, say
@@ -26,7 +26,6 @@ from protocol.control.operator_requests import DIVERGED
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 DECISION_SECONDS = SETTLE_SECONDS

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from coordinator.cli.arguments.command_line import command_with
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.history import HISTORY_SECONDS
 from coordinator.cli.commands.agents.steps import print_next_page, warn_unanswered
 from coordinator.cli.commands.agents.task_bulk import STATES, read_labels
@@ -34,7 +34,6 @@ from protocol.substates import with_timers
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.offline.history import Lookup
     from protocol.offline.tasks import TaskList
 

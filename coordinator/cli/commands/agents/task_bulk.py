@@ -10,7 +10,7 @@ import click
 from coordinator.cli.commands.agents.matching import confirm
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
-from coordinator.cli.previews import seen_option, send_as_seen, send_confirmed, show
+from coordinator.cli.previews import Preview, seen_option, send_as_seen, send_confirmed, show
 from protocol.limits import BULK_TASKS_SECONDS
 from protocol.substates import ENDED_FILTERS, LIVE_FILTERS
 
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
     from coordinator.cli.arguments.settings import Session
-    from coordinator.cli.previews import Preview
 
 STATES: Final = click.Choice(
     ("open", "running", "waiting", "paused", "failed", "cancelled", "undone", "done", *LIVE_FILTERS, *ENDED_FILTERS)

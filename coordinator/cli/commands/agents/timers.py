@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.agents.steps import warn_unanswered
 from coordinator.cli.display.output import (
     field,
@@ -22,7 +22,6 @@ from coordinator.cli.display.output import (
 )
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from protocol.ids import AgentId
 
 

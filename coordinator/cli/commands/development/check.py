@@ -15,7 +15,7 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH_OR_FILE
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.arguments.user_code import agents_of, load
 from coordinator.cli.commands.epochs.epoch import abort_line
 from coordinator.cli.commands.epochs.verify import verified
@@ -29,7 +29,6 @@ from protocol.errors import SnapshotError
 from protocol.system import folder as names
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from coordinator.ledger.ledger import Ledger
     from protocol.epochs.manifest import Manifest
     from protocol.ports import ObjectStore

@@ -15,7 +15,7 @@ import click
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.command_line import command_with, with_connection_flags
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH, EPOCH_OR_START, RENAME, SAVEPOINT, read_at
-from coordinator.cli.arguments.settings import epoch_before, pass_session
+from coordinator.cli.arguments.settings import Session, epoch_before, pass_session
 from coordinator.cli.commands.epochs.diff import diff
 from coordinator.cli.commands.epochs.export import export
 from coordinator.cli.commands.epochs.import_epoch import import_epoch
@@ -39,15 +39,13 @@ from coordinator.cli.display.output import (
 )
 from coordinator.cli.display.sources import print_positions
 from coordinator.cli.exits import Exit, Failure, unsaved_edits
-from coordinator.cli.previews import seen_option
+from coordinator.cli.previews import Preview, seen_option
 from coordinator.cli.sources.damage import report_damage
 from coordinator.cli.sources.stored_epoch import UNDONE, open_epoch, reads_a_store, warn_if_undone
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.cli.arguments.settings import Session
-    from coordinator.cli.previews import Preview
     from protocol.ids import AgentId
 
 TRIGGER_SECONDS = 160.0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.display.output import note, print_json, say, size
 from coordinator.cli.exits import Exit, Failure
@@ -20,7 +20,6 @@ from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.offline.reader import EpochReader
 
 SUFFIXES: Final = {

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from coordinator.cli.arguments.parameter_types import AGENT, EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import listed, note, plural, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
@@ -17,7 +17,6 @@ from coordinator.cli.sources.stored_epoch import open_epoch, reads_a_store
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.offline.messages import HeldMessage
     from protocol.offline.reader import EpochReader
 

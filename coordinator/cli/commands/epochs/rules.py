@@ -14,7 +14,7 @@ import click
 
 from coordinator.cli.arguments.by_time import by_time
 from coordinator.cli.arguments.parameter_types import EPOCH
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.arguments.user_code import load
 from coordinator.cli.commands.epochs.diff import print_changes
 from coordinator.cli.display.output import field, items, note, plural, print_json, print_table, say
@@ -25,7 +25,6 @@ from protocol.errors import ObjectMissing
 from protocol.lazy import import_quickly
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from protocol.ports import ObjectStore
 
 _CHANGES: Final = 200

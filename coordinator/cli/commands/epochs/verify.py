@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import format_time, print_json, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ObjectCorrupt
@@ -18,7 +18,6 @@ from protocol.system.reading import read_small
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.offline.archive import Archive
 
 FILE: Final = click.Path(path_type=Path, exists=True, dir_okay=False)

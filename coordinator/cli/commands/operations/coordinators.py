@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import items, note, print_json, print_table, say
 from coordinator.cli.exits import Exit, Failure
 from protocol.errors import ConfigError
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from coordinator.cli.arguments.settings import Session
     from coordinator.config import PeerConfig
 
 _POLL_SECONDS: Final = 0.2

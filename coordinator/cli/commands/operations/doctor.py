@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import click
 
 from coordinator.cli.arguments.command_line import with_connection_flags
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import field, items, plural, print_json, print_table, safe, say, size
 from coordinator.cli.exits import Exit, Failure, as_failure
 from protocol.errors import SnapshotError
@@ -26,7 +26,6 @@ from protocol.postgres_url import names_table
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.postgres.pool import Pool
 
 FREE_BYTES_MIN = 1_000_000_000

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import note, print_json, say
 from coordinator.cli.sources.local import reader
 from protocol.errors import ConfigError
@@ -19,7 +19,6 @@ from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, lo
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.storage.encrypted import Key
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.display.output import listed, note, plural, print_json, say
 from coordinator.cli.display.store_versions import note_earlier_versions
 from coordinator.cli.exits import Exit, Failure
@@ -22,7 +22,6 @@ from protocol.system.folder import LOCAL_NAME, FolderLock, local_root
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from coordinator.cli.arguments.settings import Session
     from protocol.ports import ObjectStore
     from protocol.storage.rotation import Rewritten
 

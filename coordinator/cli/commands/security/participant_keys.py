@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.security.encryption import require_stopped
 from coordinator.cli.commands.security.named_tokens import issue
 from coordinator.cli.commands.security.secret import documents_to_keep, initialized_store, replace_secret_file
@@ -23,7 +23,6 @@ from protocol.system.files import write_durably
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, how_to_grow, read_description
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from protocol.keys import ClusterKeys
 
 

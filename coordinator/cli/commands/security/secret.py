@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from coordinator.cli.arguments.settings import pass_session
+from coordinator.cli.arguments.settings import Session, pass_session
 from coordinator.cli.commands.security.encryption import require_stopped
 from coordinator.cli.display.output import note, plural, print_json, say
 from coordinator.cli.exits import Exit, Failure
@@ -25,7 +25,6 @@ from protocol.limits import SECRET_BYTES_MIN
 from protocol.system.files import write_durably
 
 if TYPE_CHECKING:
-    from coordinator.cli.arguments.settings import Session
     from coordinator.runtime.disasters.signed_documents import SignedDocuments
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore

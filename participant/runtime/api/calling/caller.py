@@ -21,9 +21,9 @@ from participant.logs.inputs import check_token
 from participant.runtime.api.calling.api_link import WAIT_SECONDS, ApiLink, Endpoints
 from participant.runtime.api.calling.remote import Feed, Remote
 from participant.runtime.api.ingress.input_log import Taken
-from participant.runtime.api.ingress.replies import Outcome
+from participant.runtime.api.ingress.replies import Outcome, Replies
 from participant.runtime.base.part import Part
-from participant.runtime.network.connection.client import ControlClient
+from participant.runtime.network.connection.client import Control, ControlClient
 from participant.state.fields import TURN_CONTEXT
 from protocol.calls import ANSWERED, CANCELLED, ELSEWHERE, FAILED, ONCE, PENDING
 from protocol.errors import LocalProtocolError, Overloaded, Refused, not_a_string
@@ -36,10 +36,8 @@ if TYPE_CHECKING:
     from participant.runtime.api.ingress.host_api import HostApi
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.api.ingress.reads import Reads
-    from participant.runtime.api.ingress.replies import Replies
     from participant.runtime.api.ingress.streams import Streams
     from participant.runtime.base.notifier import Notifier
-    from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
     from protocol.headers import Headers
 

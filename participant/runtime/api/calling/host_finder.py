@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from participant.machine.directory import Directory
-from protocol.control.hosts import Ticket
+from protocol.control.hosts import Host, Hosts, Ticket
 from protocol.errors import Overloaded, Refused
 from protocol.limits import PARTICIPANTS_MAX
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
     import aiohttp
 
-    from protocol.control.hosts import Host, Hosts
 
 log = logging.getLogger("cleancut.client")
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 from participant.agents.streaming import Event
-from participant.runtime.api.calling.api_link import WAIT_SECONDS
+from participant.runtime.api.calling.api_link import WAIT_SECONDS, ApiLink
 from participant.runtime.api.calling.retry_queue import new_backoff
 from participant.runtime.api.ingress.input_log import DeadLetterReceipt, Taken
 from participant.runtime.api.ingress.replies import Outcome
@@ -23,7 +23,6 @@ from protocol.streams import ITEM, take_complete_events
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.runtime.api.calling.api_link import ApiLink
     from participant.runtime.base.backoff import JitteredBackoff
     from protocol.headers import Headers
 

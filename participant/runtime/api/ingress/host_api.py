@@ -27,8 +27,8 @@ from participant.runtime.base.threads import in_thread
 from participant.runtime.network.transports.shared_port import PROBE, SharesPort
 from protocol.calls import ELSEWHERE
 from protocol.channels.addresses import process_of
-from protocol.control.hosts import NOT_HERE, Hosts, hosts_of, keeps, needs_authority
-from protocol.control.messages import CallsAnswered, Ingested
+from protocol.control.hosts import NOT_HERE, Hosts, HostServer, hosts_of, keeps, needs_authority
+from protocol.control.messages import CallsAnswered, Ingest, Ingested
 from protocol.lazy import import_quickly
 from protocol.measures import Measures
 
@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.resources import Resources
     from protocol.audit import AuditEntry
-    from protocol.control.hosts import HostServer
-    from protocol.control.messages import Ingest
     from protocol.control.operator_requests import Listener, ReadReply
     from protocol.members import Member
 

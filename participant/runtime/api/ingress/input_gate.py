@@ -27,12 +27,12 @@ from participant.logs.inputs import (
     token_hash,
     token_message_id,
 )
-from participant.machine.events import MessageIngested
+from participant.machine.events import Delivery, MessageIngested
 from participant.runtime.api.ingress.input_log import DeadLetterReceipt, InputLog, Taken
-from participant.runtime.persistence.disk.folder import WriterId
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.snapshots.takeover import renamed_delivery
 from protocol.calls import CANCEL_TYPE, SIGNAL, UNDO_PREFIX, encode
-from protocol.control.messages import Ingested
+from protocol.control.messages import Ingest, Ingested
 from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.course import PROGRAM
 from protocol.errors import (
@@ -46,7 +46,7 @@ from protocol.errors import (
     Unsavable,
     WireError,
 )
-from protocol.headers import BY_NEWER_INPUT, ENDED, ORDERED_BY
+from protocol.headers import BY_NEWER_INPUT, ENDED, ORDERED_BY, Headers
 from protocol.ids import AgentId, Instant, MessageId, agent_id
 from protocol.limits import KEYS_DISPLACING, MESSAGE_BYTES_MAX, RELAY_END_SECONDS, RELAY_NOTE_NS, RELAY_WAITING_NOTE_NS
 
@@ -54,18 +54,14 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
     from participant.config import ParticipantConfig
-    from participant.machine.events import Delivery
     from participant.runtime.api.ingress.backpressure import Backpressure
     from participant.runtime.api.ingress.reads import Reads
     from participant.runtime.base.clock import Cancellable
     from participant.runtime.execution.turn_log.log import TurnLog
-    from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.disk.log import Log
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
     from protocol.channels.fifo import SendingEnd
-    from protocol.control.messages import Ingest
-    from protocol.headers import Headers
     from protocol.snapshot.topology import Topology
 
 log = logging.getLogger("cleancut.participant")

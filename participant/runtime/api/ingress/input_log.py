@@ -23,13 +23,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.agents.hosting.host import decode_envelope
 from participant.agents.messaging.messages import encode_envelope, too_long
 from participant.logs.inputs import (
     NO_RELAY,
+    InputDigests,
     InputRecord,
     InputsMissing,
     JoinRecord,
@@ -52,25 +53,19 @@ from participant.state.encoding.message_id import PrintedId
 from protocol.calls import CANCEL_TYPE, SIGNAL
 from protocol.control.alerts import Alert
 from protocol.envelope import OUTSIDE, Envelope
-from protocol.errors import Overloaded, RecoveryError, Refused
-from protocol.headers import BY_NEWER_INPUT
-from protocol.ids import MessageId
+from protocol.errors import FencedError, Overloaded, RecoveryError, Refused, StoreError
+from protocol.headers import BY_NEWER_INPUT, Headers
+from protocol.ids import AgentId, ClusterIdentity, MessageId
 from protocol.json_struct import pydantic_serializer
 from protocol.limits import INPUT_LOG_BYTES_MAX, MESSAGE_BYTES_MAX, MIB
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
     from participant.agents.mailbox.cancelling import CancelTarget
-    from participant.logs.inputs import InputDigests
     from participant.logs.later_input import InputFilter
     from participant.machine.events import Delivery
     from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
     from participant.runtime.persistence.disk.log import Log
-    from protocol.errors import FencedError, StoreError
-    from protocol.headers import Headers
-    from protocol.ids import AgentId, ClusterIdentity
     from protocol.restore.ancestry import Ancestry, LeftOut
     from protocol.restore.plan import LaterInputs
 

@@ -10,12 +10,11 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from participant.logs.input_summary import SUMMARY_NAME, decode_summary, encode_summary
-from participant.logs.inputs import TOKENS_KEPT, InputIndex, encode_record, numbered
+from participant.logs.inputs import TOKENS_KEPT, InputIndex, LogRecord, encode_record, numbered
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from participant.logs.inputs import LogRecord
     from participant.logs.parts import Extent
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.disk.log import LogPart

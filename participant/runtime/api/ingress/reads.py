@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from participant.agents.agent import Agent
+from participant.agents.agent import Agent, Handler
 from participant.agents.calls.answer_types import encode_answer, returned_by
 from participant.agents.calls.answers import failure_message, rejection, rejection_in
-from participant.agents.hosting.host import decode_envelope
+from participant.agents.hosting.host import AgentHost, decode_envelope
 from participant.agents.in_threads import THREAD_HOOKS
 from participant.agents.messaging import redefinition
 from participant.agents.messaging.message_types import nearest, subclasses_of
@@ -37,7 +37,7 @@ from participant.agents.persistence.migration_turn import load_at_once
 from participant.runtime.api.ingress.reply_json import document_of
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.runtime.shared.program import make_agent
+from participant.runtime.shared.program import Program, make_agent
 from participant.snapshots.loading import read_agent
 from participant.state.encoding.serializers import allow_own_pickle
 from participant.state.fields import CutClock
@@ -71,8 +71,6 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from participant.agents.agent import Handler
-    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.followers import Followers
     from participant.runtime.api.ingress.replies import Replies
@@ -84,7 +82,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.unsaved_changes import UnsavedChanges
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.lease import LeaseManager
-    from participant.runtime.shared.program import Program
     from protocol.control.messages import Ingest
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeping_turns import SleepingTurn

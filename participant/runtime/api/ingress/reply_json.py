@@ -26,7 +26,7 @@ from participant.state.dropped_fields import read_reply
 from participant.state.encoding.to_json import has_class_defaults, set_class_defaults, to_json
 from participant.state.warn_once import warn_once
 from protocol import checks
-from protocol.calls import ANSWERED, FAILED, REJECTED, encode
+from protocol.calls import ANSWERED, FAILED, REJECTED, Answer, encode
 from protocol.epochs.contents import decode_value
 from protocol.errors import describe
 from protocol.offline.reader import shown
@@ -35,7 +35,6 @@ from protocol.values.finite_json import NotFinite
 if TYPE_CHECKING:
     from participant.agents.agent import Agent
     from participant.state.encoding.schema import Schema
-    from protocol.calls import Answer
 
 _CAUSE_CHARS_MAX: Final = 400
 

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from participant.machine.events import CALLER_WAITS
+from participant.machine.events import CALLER_WAITS, EnterTopology
 from participant.runtime.api.ingress.waiting_agents import WaitingAgents
 from participant.runtime.base.part import Part
 from protocol.backoff import Backoff
@@ -26,7 +26,6 @@ from protocol.system.python_gc import collect_less, restore_threshold
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler

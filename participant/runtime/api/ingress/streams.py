@@ -24,6 +24,7 @@ from participant.agents.streaming import (
     Event,
     Record,
     Restarted,
+    StepSource,
     TurnSource,
     encode_item,
     without_buffer,
@@ -34,8 +35,8 @@ from participant.runtime.base.part import Part
 from participant.runtime.execution.replay.children import this_thread
 from participant.state.warn_once import warn_once
 from protocol.calls import CALL, encode
-from protocol.control.messages import Consulted
-from protocol.envelope import OUTSIDE
+from protocol.control.messages import Consult, Consulted
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.headers import UNHEARD
 from protocol.limits import (
     CYCLE_AGENTS_MAX,
@@ -52,14 +53,11 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.streaming import StepSource
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.network.transports.peer_link import PeerLink
     from participant.runtime.shared.core import Core
     from protocol.channels.frames import FrameHeader
-    from protocol.control.messages import Consult
     from protocol.control.operator_requests import Listener, ReadStreams
-    from protocol.envelope import Envelope
 
 _Passed = tuple[str, str, bytes, Record]
 """A caller, the type and id of its request, and what was streamed for that."""

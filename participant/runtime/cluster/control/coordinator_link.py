@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from participant.events import EpochPartFailed, Lost
-from participant.machine.events import ControlArrived
+from participant.machine.events import ControlArrived, SendControl
 from participant.runtime.cluster.control.store_mark import StoreMark
-from participant.runtime.shared.program import RENAMED_KIND_REMEDY
+from participant.runtime.shared.program import RENAMED_KIND_REMEDY, Program
 from protocol import checks
 from protocol.control.messages import (
     AskCallbacks,
@@ -26,14 +26,17 @@ from protocol.control.messages import (
     DialPeer,
     EpochCommitted,
     EpochFailed,
+    FromCoordinator,
     FullPrepared,
     GapsChanged,
     HandOver,
+    Heartbeat,
     Ingest,
     Inspect,
     LeaseRenewed,
     Left,
     LocalReport,
+    NewMember,
     OutputsCleared,
     PeerReached,
     PermitReport,
@@ -49,7 +52,7 @@ from protocol.control.messages import (
     TasksChanged,
     UsedKinds,
 )
-from protocol.errors import ConfigError, RecoveryError, Refused
+from protocol.errors import ConfigError, RecoveryError, Refused, SnapshotError
 from protocol.ports import ConnectsOnFirstUse, DialsPeers, UsesBroker
 from protocol.system.failpoints import fp
 from protocol.version import __version__
@@ -58,7 +61,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.config import ParticipantConfig
-    from participant.machine.events import SendControl
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.cluster.control.activity import ActivityReporter
     from participant.runtime.cluster.control.heartbeats import Heartbeats
@@ -76,10 +78,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.lease import LeaseManager
-    from participant.runtime.shared.program import Program
     from participant.runtime.shared.resources import Resources
-    from protocol.control.messages import FromCoordinator, Heartbeat, NewMember
-    from protocol.errors import SnapshotError
 
 log = logging.getLogger("cleancut.participant")
 

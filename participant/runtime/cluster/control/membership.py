@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 from participant.agents.restoration import Restoration
 from participant.events import Member, ReleasedBeyond, Restored, Resumed
 from participant.runtime.base.part import Part
-from protocol.control.messages import Inspect
+from protocol.control.messages import Inspect, Restore
 from protocol.errors import SnapshotError
 from protocol.shards import NO_SHARDS, SHARDS
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.runtime.shared.program import Program
-    from protocol.control.messages import Restore
     from protocol.members import Member as ClusterMember
     from protocol.ports import Transport
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from protocol.control.messages import Consult, Ingest, Inspect, Inspected
+from protocol.control.messages import Consult, Consulted, Ingest, Ingested, Inspect, Inspected
 from protocol.control.operator_requests import (
     AnswerQuestion,
     DecideLetters,
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
     from participant.runtime.shared.core import Core
-    from protocol.control.messages import Consulted, Ingested
 
 
 class Requests:

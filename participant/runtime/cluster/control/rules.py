@@ -10,17 +10,15 @@ import logging
 from typing import TYPE_CHECKING
 
 from participant.agents.messaging.messages import MessageRegistry
-from participant.rules.rule import RuleEvaluator, Verdict
+from participant.rules.rule import Rule, RuleEvaluator, Verdict
 from participant.runtime.base.threads import SerialThread
 from protocol.control.alerts import one_line
-from protocol.control.messages import RuleAnswered
+from protocol.control.messages import AskRule, RuleAnswered
 from protocol.control.rules import HELD, UNKNOWN
 
 if TYPE_CHECKING:
-    from participant.rules.rule import Rule
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
-    from protocol.control.messages import AskRule
     from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant.rules")

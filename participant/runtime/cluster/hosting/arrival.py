@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.admission.backlog import Backlog
-from participant.machine.events import SuspendedLoaded
+from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents, SuspendedLoaded
 from participant.runtime.base.part import Part
 from participant.runtime.cluster.hosting.admission import Declined
 from participant.runtime.persistence.epochs.loader import failure_kind
@@ -31,7 +31,6 @@ from protocol.system.uptime import Clocks, read_clocks
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
-    from participant.machine.events import AnnounceEarly, LoadSuspended, ResumeAgents
     from participant.runtime.cluster.hosting.restorer import Restorer
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.scheduling.shared_suspects import SharedSuspects

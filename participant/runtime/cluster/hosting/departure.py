@@ -9,21 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps.drain import Deadlines, deadlines
 from participant.effects.coverage import is_shared
 from participant.effects.entries import State
-from participant.machine.events import EpochWanted, LeaveRequested, SuspendRequested
+from participant.machine.events import EndSuspended, EpochWanted, LeaveRequested, SuspendRequested
 from participant.runtime.execution.steps.gate import Drain
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
-    from contextlib import AbstractContextManager
 
-    from participant.machine.events import EndSuspended
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.execution.outputs import OutputDelivery
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler

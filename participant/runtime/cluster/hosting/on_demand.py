@@ -8,7 +8,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from participant.agents.agent import Agent
-from participant.agents.hosting.host import START_TYPE
+from participant.agents.hosting.host import START_TYPE, AgentHost
 from participant.agents.persistence.shard_notes import RENEWED
 from participant.runtime.base.part import Part
 from protocol.errors import RecoveryError
@@ -16,7 +16,6 @@ from protocol.errors import RecoveryError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from participant.agents.hosting.host import AgentHost
     from participant.machine.events import ChangeShards
     from participant.runtime.cluster.hosting.forgetting import Forgetting
     from participant.runtime.execution.sleep.sleepers import Sleepers

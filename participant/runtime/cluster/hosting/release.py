@@ -15,7 +15,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps.drain import deadlines
-from participant.machine.events import EpochWanted, ReleaseRequested
+from participant.machine.events import EnterTopology, EpochWanted, ReleaseRequested
 from participant.runtime.base.part import Part
 from participant.runtime.execution.steps.gate import Drain
 from protocol.control.alerts import TIED_AGENT, Alert
@@ -25,7 +25,6 @@ from protocol.shards import NO_SHARDS, EvenShares, Shards
 
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
-    from participant.machine.events import EnterTopology
     from participant.runtime.cluster.hosting.departure import Departure
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner

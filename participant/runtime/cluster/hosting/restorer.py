@@ -19,25 +19,24 @@ from participant.agents.hosting.host import AgentHost
 from participant.agents.persistence.shard_notes import ShardNotes
 from participant.effects.coverage import unnamed
 from participant.logs.inputs import digests_with
-from participant.machine.events import IncarnationPersisted, LocalNotRestored, LocalRestored
+from participant.machine.events import EnterTopology, IncarnationPersisted, LocalNotRestored, LocalRestored
 from participant.runtime.base.part import Part
 from participant.runtime.persistence.disk.folder import WriterId
 from participant.runtime.persistence.epochs.initial_state import InitialState
-from participant.runtime.persistence.epochs.loader import EpochLoader, failure_kind
+from participant.runtime.persistence.epochs.loader import EpochLoader, Loaded, failure_kind
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.takeover import Numbers
 from participant.state.encoding.serializers import allow_own_pickle
-from protocol.control.messages import PackDamage
+from protocol.control.messages import PackDamage, Restore, Resume
 from protocol.epochs.digests import PACKS_PREFIX
 from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, SnapshotError
-from protocol.restore.ancestry import identity_of
+from protocol.restore.ancestry import Ancestry, identity_of
 from protocol.system.failpoints import fp
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from participant.config import ParticipantConfig
-    from participant.machine.events import EnterTopology
     from participant.runtime.api.ingress.input_log import InputLog
     from participant.runtime.cluster.hosting.admission import Admission
     from participant.runtime.cluster.hosting.folder_check import FolderCheck
@@ -45,16 +44,13 @@ if TYPE_CHECKING:
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.persistence.disk.turn_base import Recovered
-    from participant.runtime.persistence.epochs.loader import Loaded
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.program import Program
-    from protocol.control.messages import Restore, Resume
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.keys import ClusterKeys
     from protocol.members import Member
     from protocol.ports import ObjectStore
-    from protocol.restore.ancestry import Ancestry
 
 log = logging.getLogger("cleancut.participant.restore")
 

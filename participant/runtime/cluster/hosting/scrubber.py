@@ -32,7 +32,7 @@ from protocol.limits import (
     SCRUB_REQUEST_BYTES,
     SNAPSHOT_OBJECT_BYTES_MAX,
 )
-from protocol.ports import distant
+from protocol.ports import ObjectStore, distant
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable, Iterator
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from participant.snapshots.capture import Capturer
     from protocol.epochs.manifest import ChunkRef
     from protocol.ids import Epoch
-    from protocol.ports import ObjectStore
 
 log = logging.getLogger("cleancut.participant.capture")
 

@@ -17,13 +17,13 @@ from participant.agents.hosting.host import AgentHost, decode_envelope
 from participant.agents.persistence.compatibility import LoadResult
 from participant.agents.persistence.loading import load_fields, needs_turn, scratch_agent
 from participant.agents.persistence.migration_turn import decode_old_state
-from participant.agents.persistence.migrations import MigrationFailed
+from participant.agents.persistence.migrations import MigrationFailed, SavedField
 from participant.agents.persistence.placeholder import NO_STATE
 from participant.legacy.unions import with_marks
 from participant.runtime.base.threads import in_thread
-from participant.snapshots.loading import read_agent
+from participant.snapshots.loading import SavedAgent, read_agent
 from participant.snapshots.sleepers import form_of
-from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
+from participant.state.encoding.serializers import PickleAllowed, allow_pickle, refuse_foreign_pickles
 from participant.state.fields import CutClock
 from protocol.envelope import MIGRATION_TYPE
 from protocol.epochs.digests import manifest_key
@@ -37,10 +37,7 @@ from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from participant.agents.persistence.migrations import SavedField
     from participant.runtime.shared.program import Program
-    from participant.snapshots.loading import SavedAgent
-    from participant.state.encoding.serializers import PickleAllowed
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore

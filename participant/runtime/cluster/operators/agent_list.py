@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.scheduling.suspension import awaited_messages, waits_for_limit
-from protocol.control.operator_requests import page_of
+from protocol.control.operator_requests import ListAgents, page_of
 from protocol.control.timer_list import first_filed, overdue, timers_in, timers_page
 from protocol.errors import Refused
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.sleep.sleepers import Sleepers
     from participant.runtime.shared.core import Core
-    from protocol.control.operator_requests import ListAgents
     from protocol.envelope import Envelope
     from protocol.epochs.sleeping_turns import SleepingTurn
 

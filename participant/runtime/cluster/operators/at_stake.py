@@ -13,7 +13,7 @@ from participant.runtime.cluster.operators.failures import stop_reason
 from participant.runtime.cluster.tasks.retries import tasks_stopped_at
 from protocol.control.alerts import one_line
 from protocol.control.at_stake import AtStake, TaskAtStake, TurnAtStake
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.previews import id_of
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.sleep.sleeping_turns import SleepingTurns
     from participant.runtime.shared.roster import Roster
     from protocol.control.operator_requests import ReadStakes
-    from protocol.envelope import Envelope
 
 
 async def read_stakes(request: ReadStakes, participant: str, roster: Roster, sleeping: SleepingTurns) -> dict[str, Any]:

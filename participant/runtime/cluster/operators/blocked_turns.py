@@ -24,12 +24,12 @@ from participant.agents.endings import blocked
 from participant.agents.failures.policies import with_note
 from participant.agents.mailbox.cancelling import forget_early_mark
 from participant.agents.replay import acceptance
-from participant.agents.rollbacks.undone_effects import are_queued, describe_block
+from participant.agents.rollbacks.undone_effects import UndoneEffect, are_queued, describe_block
 from participant.agents.steps.side_effects import describe_effects
-from participant.effects.entries import plain_name
+from participant.effects.entries import Entry, plain_name
 from protocol.control.alerts import one_line
-from protocol.control.blocked_turns import WHY_CHARS_MAX
-from protocol.control.operator_requests import Cursor, ListTurns, cursor_of, page_of
+from protocol.control.blocked_turns import WHY_CHARS_MAX, BlockedTurn, Cause
+from protocol.control.operator_requests import Cursor, DecideTurns, ListTurns, cursor_of, page_of
 from protocol.errors import Refused, SnapshotError
 from protocol.history.records import RETRIED
 from protocol.limits import DECISION_SECONDS
@@ -39,14 +39,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.rollbacks.undone_effects import UndoneEffect
-    from participant.effects.entries import Entry
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.steps.runner import StepRunner
-    from protocol.control.blocked_turns import BlockedTurn, Cause
-    from protocol.control.operator_requests import DecideTurns
     from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant")

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.agent import Agent
-from protocol.control.messages import Inspected
+from protocol.control.messages import Inspect, Inspected
 from protocol.restore.plan import LISTED_MAX, Outside
 from protocol.sources import READER_KIND_PREFIX
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.operators.state_check import Incompatibilities
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.sinks.base import Sink
-    from protocol.control.messages import Inspect
 
 _DETAIL_CHARS_MAX: Final = 200
 _SEARCHED_MAX: Final = 50_000

@@ -22,7 +22,7 @@ from participant.agents.scheduling import timers
 from participant.runtime.cluster.tasks.retries import retry_failed
 from participant.runtime.cluster.tasks.tally import Tally
 from protocol.control.task_reports import LocalWork, TaskReport
-from protocol.control.tasks import CANCELLED, TASK_RESUMING_NS
+from protocol.control.tasks import CANCELLED, TASK_RESUMING_NS, TaskControl
 from protocol.envelope import task_of
 from protocol.errors import Refused
 
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.turn_log.log import TurnLog
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import ProbeTasks
-    from protocol.control.tasks import TaskControl
     from protocol.epochs.turn_index import Waiting
 
 _AGENTS_PER_SLICE: Final = 1_000

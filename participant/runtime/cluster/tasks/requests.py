@@ -14,15 +14,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.runtime.base.part import Part
-from protocol.control.messages import AskTasks
-from protocol.control.tasks import BulkResult, TaskRequest, TaskStatus
+from protocol.control.messages import AskTasks, TaskAnswered
+from protocol.control.tasks import BulkResult, TaskAction, TaskRequest, TaskStatus
 from protocol.errors import Refused
 
 if TYPE_CHECKING:
     from participant.runtime.network.connection.client import Control
     from participant.runtime.shared.core import Core
-    from protocol.control.messages import TaskAnswered
-    from protocol.control.tasks import TaskAction
     from protocol.task_selection import TaskSelection
 
 _BATCH_SECONDS: Final = 0.01

@@ -16,7 +16,7 @@ from participant.runtime.cluster.tasks.tally import stopped_by
 from protocol.calls import CALL, decode_note
 from protocol.control.task_reports import TaskReport
 from protocol.envelope import OUTSIDE, task_of
-from protocol.epochs.journal import with_call_note
+from protocol.epochs.journal import FinishedStep, with_call_note
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from participant.runtime.cluster.operators.failures import Failures
     from participant.runtime.shared.core import Core
     from protocol.control.operator_requests import RetryPhase
-    from protocol.epochs.journal import FinishedStep
 
 _DURABLE_SECONDS: Final = 3.5
 _REQUESTS_MAX: Final = 50_000

@@ -14,7 +14,7 @@ from participant.runtime.execution.scheduling.suspension import waits_for_limit
 from protocol import substates
 from protocol.control.task_reports import LocalWork
 from protocol.control.tasks import TaskFailure, TaskQuestion, TaskWait, UnsettledStep
-from protocol.envelope import starts_task, task_of
+from protocol.envelope import Envelope, starts_task, task_of
 from protocol.epochs.contents import decode_value
 from protocol.headers import labels_in
 from protocol.history.records import QUEUED
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.execution.calls.calls import CallRunner
-    from protocol.envelope import Envelope
     from protocol.epochs.sleeping_turns import SleepingTurn
 
 _QUESTION_BYTES_MAX: Final = 2_048

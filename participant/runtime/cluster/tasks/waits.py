@@ -26,7 +26,7 @@ from participant.agents.steps.errors import decode_error
 from participant.runtime.execution.replay.run import run_of
 from protocol.control.alerts import PROGRAM_MISTAKE, Alert
 from protocol.control.tasks import TaskStatus
-from protocol.envelope import task_of
+from protocol.envelope import Envelope, task_of
 from protocol.errors import Refused, SnapshotError
 
 if TYPE_CHECKING:
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.calls.calls import CallRunner
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.shared.core import Core
-    from protocol.envelope import Envelope
 
 _KEY: Final = "task"
 _GENERATED_TOKEN: Final = re.compile("[0-9a-f]{32}")

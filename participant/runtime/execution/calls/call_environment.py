@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.context import Context
-from participant.runtime.base.clock import Cancellable
+from participant.runtime.base.clock import Cancellable, Clock
 from protocol.calls import (
     Answer,
 )
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from participant.agents.team import Team
     from participant.logs.turns.records import EmittedOutput
     from participant.machine.events import Delivery
-    from participant.runtime.base.clock import Clock
     from protocol.control.tasks import TaskStatus
 
 

@@ -24,7 +24,7 @@ from participant.agents.calls import journal as call_journal
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.calls.answers import value_of
 from participant.agents.calls.journal import RequestIds
-from participant.agents.context import Context
+from participant.agents.context import CallSettings, Context
 from participant.agents.deadlocks.probes import Prober, Wait, decode_probe
 from participant.agents.hosting.host import AgentHost
 from participant.agents.mailbox.cancelling import CLEANUP_SUFFIX
@@ -33,7 +33,7 @@ from participant.agents.replay.binding import Sort
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import IN_COMPENSATION
 from participant.agents.steps.write_offs import write_off
-from participant.agents.streaming import relays_streams
+from participant.agents.streaming import Streamer, relays_streams
 from participant.runtime.execution.calls.call_environment import CallClock, CallEnvironment
 from participant.runtime.execution.calls.call_requests import CALL_NS, CallRequests
 from participant.runtime.execution.calls.call_writer import CallWriter
@@ -70,10 +70,8 @@ from protocol.limits import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection, Container, Coroutine
 
-    from participant.agents.context import CallSettings
     from participant.agents.replay.lines import Line
     from participant.agents.sagas.saga import Saga
-    from participant.agents.streaming import Streamer
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.replay.call_executor import Work

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from participant.agents.calls.journal import Request
+from participant.agents.calls.journal import Request, RequestIds
 from participant.agents.replay.history import RecordedRequest
 from participant.agents.steps.identify import YEAR, identify_arguments
 from participant.agents.steps.identity import Fingerprint, Identity, Match, compare, decode_identity, encode_identity
@@ -37,7 +37,6 @@ from protocol.calls import CALL
 from protocol.errors import LocalProtocolError, changed_call
 
 if TYPE_CHECKING:
-    from participant.agents.calls.journal import RequestIds
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
 

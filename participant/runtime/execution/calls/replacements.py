@@ -6,13 +6,12 @@ from typing import TYPE_CHECKING
 
 from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import Parking
-from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.run import HandlerRun, run_of
 from protocol.calls import ANSWER_TYPE
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.runtime.execution.replay.operation import Operation
-    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.dispatch import Dispatcher
 
 

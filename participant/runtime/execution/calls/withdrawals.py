@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from participant.agents.calls.answers import signal, withdrawal_rejection
 from participant.agents.deadlocks import withdrawal
-from participant.agents.deadlocks.probes import Probe, format_cycle
+from participant.agents.deadlocks.probes import Probe, Wait, format_cycle
 from participant.agents.endings import half_done
 from protocol import checks
 from protocol.calls import PROBE_TYPE, WITHDRAWING
@@ -24,7 +24,6 @@ from protocol.limits import DEADLOCK_ALERT_NS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.agents.deadlocks.probes import Wait
     from participant.agents.hosting.host import AgentHost
     from participant.runtime.execution.calls.call_environment import CallClock
     from participant.runtime.execution.calls.call_writer import CallWriter

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Protocol
 from msgspec.structs import replace
 
 from participant.agents.steps.limit import describe_limit
-from protocol.control.messages import PermitReport
-from protocol.control.permits import PermitState
+from protocol.control.messages import PermitReport, PermitsGranted
+from protocol.control.permits import LimitDefinition, PermitState
 from protocol.errors import LimitExceeded
 from protocol.limits import LIMITS_MAX, PERMIT_ACK_NS, PERMIT_LEASE_NS, PERMITS_REMEMBERED_MAX
 
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.shared.lifetime import Lifetime
-    from protocol.control.messages import PermitsGranted
-    from protocol.control.permits import LimitDefinition
 
 _RESEND_NS = 500_000_000
 """How soon a report is sent again if the connection did not take it."""

@@ -23,7 +23,7 @@ from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import retry_after_ns
 from participant.agents.steps.limit import HELD_LIMITS
 from participant.agents.steps.nested import InnerContext, enclosing_steps
-from participant.agents.steps.rules import is_async
+from participant.agents.steps.rules import StepCall, is_async
 from participant.effects.entries import plain_name
 from participant.state.warn_once import warn_once
 from protocol.control.permits import PermitState
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from participant.agents.context import Context
-    from participant.agents.steps.rules import StepCall
     from participant.agents.streaming import StepSource
     from participant.runtime.execution.permits.client import PermitClient, Request
 

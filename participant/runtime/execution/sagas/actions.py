@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from participant.agents.calls.answers import describe_failure
 from participant.agents.calls.errors import CallFailed
-from participant.agents.context import CallSettings
+from participant.agents.context import CallSettings, Context
 from participant.agents.messaging.message_types import is_message_type
 from participant.agents.sagas import rules
 from participant.agents.sagas.arguments import SavedArguments
@@ -25,6 +25,7 @@ from participant.agents.steps.options import describe_function, divide_keywords
 from participant.agents.steps.rules import (
     BY_PLACE,
     REFUSE,
+    Call,
     NotDone,
     StepCall,
     StepFailed,
@@ -34,20 +35,17 @@ from participant.agents.steps.rules import (
 from participant.effects.entries import State, took_effect
 from participant.legacy.waivers import began_before_upgrade
 from participant.runtime.execution.replay.run import run_of
-from protocol.calls import AWAIT_END, CALL, decode_note
+from protocol.calls import AWAIT_END, CALL, Answer, decode_note
 from protocol.errors import SnapshotError, misuse
 from protocol.ids import agent_id
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from participant.agents.context import Context
-    from participant.agents.steps.rules import Call
     from participant.runtime.execution.calls.calls import CallRunner
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.sagas.turn_sagas import TurnSagas
     from participant.runtime.execution.steps.runner import StepRunner
-    from protocol.calls import Answer
     from protocol.epochs.journal import FinishedStep, Position
 
 

@@ -14,7 +14,7 @@ from participant.agents.calls.answers import rejection_in
 from participant.agents.failures.policies import Unhandled
 from participant.agents.mailbox.cancelling import is_undoing
 from participant.agents.sagas.compensation import SharedVariables
-from participant.agents.sagas.machine import Ended, Loaded, SagaMachine, Started, Store, Unreached
+from participant.agents.sagas.machine import Ended, Event, Loaded, Order, SagaMachine, Started, Store, Unreached
 from participant.agents.sagas.rules import (
     CompensationFailed,
     advise_on_unreached,
@@ -32,7 +32,7 @@ from participant.agents.sagas.stored import (
     told_apart,
 )
 from participant.agents.steps.failed_steps import round_of
-from participant.agents.steps.side_effects import Effect, describe_effects, has_acted
+from participant.agents.steps.side_effects import Effect, Effects, describe_effects, has_acted
 from participant.agents.steps.table import mark_of_taker
 from participant.agents.steps.write_offs import standing_effects
 from participant.state.strict import StrictError
@@ -42,9 +42,7 @@ from protocol.errors import is_misuse
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine
 
-    from participant.agents.sagas.machine import Event, Order
     from participant.agents.steps.rules import StepCall
-    from participant.agents.steps.side_effects import Effects
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.sagas.actions import LiveAction

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from participant.agents.calls.answers import rejection, rejection_in, signal
 from participant.agents.calls.changes import has_committed_changes, has_written_off
-from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, is_repairable
+from participant.agents.calls.errors import REPAIRABLE, UNTOUCHED, Rejected, is_repairable
 from participant.agents.endings import dropped_turns, half_done
 from participant.agents.failures.policies import with_note
-from participant.agents.hosting.turn import TurnResult
+from participant.agents.hosting.turn import Turn, TurnResult
 from participant.agents.mailbox.cancelling import (
     CANCELLATION,
     ended_by,
@@ -41,22 +41,19 @@ from participant.runtime.execution.replay.resumed_cleanup import ResumedCleanup
 from participant.runtime.execution.replay.run import run_of
 from protocol import checks
 from protocol.calls import ANSWER_TYPE, CANCELLED, CHAT_PREFIX, REJECTED, Answer
-from protocol.envelope import OUTSIDE
+from protocol.envelope import OUTSIDE, Envelope
 from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep
 from protocol.errors import describe
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.agents.calls.errors import Rejected
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.hosting.turn import Turn
     from participant.machine.events import Delivery
     from participant.runtime.execution.scheduling.blocking import BlockingTurns
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.workflows.agent import WorkflowAgent
-    from protocol.envelope import Envelope
 
 log = logging.getLogger("cleancut.participant.turns")
 

@@ -29,7 +29,7 @@ from participant.agents.replay.binding import Moment
 from participant.agents.steps.rules import Parking
 from participant.runtime.execution.calls.replacements import ReplacementGuard, has_sends
 from participant.runtime.execution.replay import script_ends
-from participant.runtime.execution.replay.run import run_of
+from participant.runtime.execution.replay.run import HandlerRun, run_of
 from participant.runtime.execution.steps import given_up
 from participant.runtime.shared.user_code.exits import contained
 from participant.state.held import has_changed
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.replay.history import RecordedCall
-    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.dispatch import Dispatcher
     from protocol.epochs.journal import Position
 

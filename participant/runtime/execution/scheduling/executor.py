@@ -23,7 +23,7 @@ from participant.agents.calls.answers import rejection_in
 from participant.agents.calls.changes import with_changes
 from participant.agents.endings import half_done, overtaken
 from participant.agents.failures.deaths import verdict
-from participant.agents.hosting.turn import Turn, begin_next
+from participant.agents.hosting.turn import Turn, TurnResult, begin_next
 from participant.agents.mailbox.cancelling import CANCELLATION, cleaned_up_mark, mark_of, put_mark
 from participant.agents.mailbox.retries import Fired
 from participant.agents.replay import before_commit
@@ -38,7 +38,7 @@ from participant.runtime.execution.scheduling.guarded_tasks import LoopGuard
 from participant.runtime.execution.scheduling.handler_tasks import HandlerTask, HandlerTasks
 from participant.runtime.execution.steps import given_up
 from participant.runtime.shared.user_code.exits import EXITS, contained
-from participant.runtime.shared.user_code.watch import WATCH
+from participant.runtime.shared.user_code.watch import WATCH, Watch
 from participant.state.fields import TURN_CONTEXT
 from protocol.control.load import WINDOW_NS
 
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 
     from participant.agents.admission.turn_queue import TurnQueue
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.hosting.turn import TurnResult
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
     from participant.runtime.base.tasks import TaskSet
@@ -61,7 +60,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.suspects import Suspect, Suspects
     from participant.runtime.execution.scheduling.wake_ups import WakeUps
     from participant.runtime.shared.user_code.hooks import Hooks
-    from participant.runtime.shared.user_code.watch import Watch
     from protocol.envelope import Envelope
 
 _set_turn: Final = TURN_CONTEXT.set

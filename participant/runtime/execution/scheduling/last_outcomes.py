@@ -19,13 +19,12 @@ from participant.agents.replay.history import calls_in
 from participant.agents.steps.rules import finished_of
 from participant.agents.steps.side_effects import Effect, has_acted, is_side_effect, side_effects
 from participant.agents.steps.write_offs import standing_effects
-from participant.effects.entries import Kind, plain_name
+from participant.effects.entries import Entry, Kind, plain_name
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from participant.runtime.execution.steps.running import RunningStep
 from protocol.calls import CALL, decode_note
 
 if TYPE_CHECKING:
-    from participant.effects.entries import Entry
     from participant.runtime.execution.calls.calls import CallRunner
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.runner import StepRunner

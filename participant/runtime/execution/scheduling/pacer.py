@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from participant.agents.admission import pacing
-from protocol.channels.frames import KIND_LOAD
+from protocol.channels.frames import KIND_LOAD, FrameHeader
 from protocol.limits import PACING_BYTES
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.network.transports.peer_link import PeerLink
     from participant.runtime.shared.core import Core
-    from protocol.channels.frames import FrameHeader
     from protocol.envelope import Envelope
 
 _REPORT_NS: Final = 1_000_000_000

@@ -10,13 +10,12 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.scheduling.class_schedules import are_behind
-from participant.snapshots.filed import view_counts
+from participant.snapshots.filed import SleeperIndex, view_counts
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from participant.runtime.shared.program import Program
-    from participant.snapshots.filed import SleeperIndex
     from protocol.epochs.manifest import AgentSnapshot
 
 PAUSE_NS: Final = 50_000_000

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
 from participant.runtime.execution.steps.questions import Sleeping
-from protocol.epochs.turn_index import find_turns, turn_of
+from protocol.epochs.turn_index import Waiting, find_turns, turn_of
 from protocol.errors import Refused, describe
 from protocol.limits import ASKED_AGAIN_SECONDS
 
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from protocol.epochs.manifest import AgentSnapshot
     from protocol.epochs.sleeping_turns import SleepingTurn
-    from protocol.epochs.turn_index import Waiting
 
 _FIRST_PAUSE_SECONDS: Final = 0.001
 _PAUSE_SECONDS_MAX: Final = 0.2

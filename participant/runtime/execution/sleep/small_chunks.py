@@ -13,18 +13,16 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from protocol.epochs.packs import PackReader, StoreSource, read_span, spans_of
+from protocol.epochs.packs import BytesSource, PackReader, StoreSource, read_span, spans_of
 from protocol.errors import ObjectCorrupt, StoreError
 from protocol.limits import KIB, MIB
-from protocol.ports import distant, map_parallel
+from protocol.ports import ObjectStore, distant, map_parallel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from protocol.epochs.manifest import ChunkRef
     from protocol.epochs.pack_index import PackHints
-    from protocol.epochs.packs import BytesSource
-    from protocol.ports import ObjectStore
 
 HINTS_BYTES_MAX: Final = 64 * MIB
 """The hints for five million chunks. Beyond that, some wakes read an index again, which takes about a millisecond."""

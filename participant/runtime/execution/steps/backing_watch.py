@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from participant.agents.failures.policies import Backoff
 from participant.agents.rollbacks.backings import Backings
-from participant.agents.rollbacks.find_backings import UndoneCauses
+from participant.agents.rollbacks.find_backings import Links, UndoneCauses
 from participant.agents.rollbacks.undone_effects import is_undone
 from participant.agents.steps.side_effects import has_acted
 from participant.effects.coverage import is_shared
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
-    from typing import Any
 
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.rollbacks.find_backings import Links
     from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.execution.steps.ledger_client import LedgerClient

@@ -10,20 +10,17 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.replay.history import decode_page
+from participant.agents.replay.history import ReplayHistory, decode_page
 from participant.agents.steps.drain import is_portable
 from participant.agents.steps.failed_steps import round_of
-from participant.agents.steps.rules import finished_of
-from participant.effects.entries import Kind, effect_token, round_token, step_around
+from participant.agents.steps.rules import TurnSteps, finished_of
+from participant.effects.entries import Entry, Kind, effect_token, round_token, step_around
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.history import ReplayHistory
-    from participant.agents.steps.rules import TurnSteps
-    from participant.effects.entries import Entry
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.attempts import StepCaller
     from participant.runtime.execution.steps.dispatch import Dispatcher

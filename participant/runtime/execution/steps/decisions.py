@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.history import is_dormant
 from participant.agents.steps.rules import DoubtfulStep, check_given_enums, encode_given
-from participant.effects.entries import Kind, State, declined
+from participant.effects.entries import Entry, Kind, State, declined
 from participant.runtime.execution.steps.doubt_watch import DoubtWatch
 from participant.state.encoding.untyped_enums import enum_values
 from protocol.epochs.course import SETTLED, Course
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
     from participant.effects.ledger import Claimed, Known
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.questions import Questions

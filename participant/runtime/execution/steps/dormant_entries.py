@@ -19,14 +19,13 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from participant.effects.entries import SUSPENDED_CLAIM, Kind, State
+from participant.effects.entries import SUSPENDED_CLAIM, Entry, Kind, State
 from protocol.errors import Refused, StoreError
 from protocol.limits import ROLLBACK_NOTIFY_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.running import Runner
 

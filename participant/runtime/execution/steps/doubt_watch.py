@@ -11,14 +11,13 @@ from typing import TYPE_CHECKING, Final
 
 from participant.agents.replay.history import decode_traits
 from participant.agents.steps.interrupted import may_need_settling, resumable_tools, retries_by_itself
-from participant.effects.entries import Kind, State, shown_call
+from participant.effects.entries import Entry, Kind, State, shown_call
 from protocol.control.alerts import STEP_IN_DOUBT, Alert
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Iterator
 
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
 
 _SOON_NS: Final = 2_000_000_000

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from participant.agents.steps.results import encode_with_enums
-from participant.agents.steps.rules import encode_result
+from participant.agents.steps.rules import StepCall, encode_result
 from participant.agents.steps.spec import NO_SPEC, spec_of
 from participant.state.encoding.json_schema import json_schema
 from participant.state.encoding.untyped_enums import UntypedEnum, refusing_enums
@@ -21,7 +21,6 @@ from protocol.limits import STEP_RESULT_BYTES_MAX
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
-    from participant.agents.steps.rules import StepCall
 
 _NOTE_CHARS_MAX: Final = 200
 

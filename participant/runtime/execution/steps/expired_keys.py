@@ -10,13 +10,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.calls.errors import repairable
-from participant.effects.entries import plain_name
+from participant.effects.entries import Entry, plain_name
 from protocol import checks
 from protocol.limits import KEYS_KEPT_SECONDS
 
 if TYPE_CHECKING:
     from participant.agents.context import Context
-    from participant.effects.entries import Entry
 
 
 class ExpiredKeys:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -18,11 +18,10 @@ from participant.agents.hosting.host import files_of
 from participant.agents.steps.drain import Deadlines, may_start
 from participant.agents.steps.nested import enclosing_steps, release_threads, without_permits
 from participant.runtime.execution.replay.run import run_of
-from participant.runtime.execution.steps.thread_slots import ThreadSlots
+from participant.runtime.execution.steps.thread_slots import Slot, ThreadSlots
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable, Iterator
-    from contextlib import AbstractContextManager
 
     from participant.agents.admission.fair_queue import Flow
     from participant.agents.context import Context
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.permits.permit import Permit
     from participant.runtime.execution.steps.running import Runner, RunningStep, RunningSteps
-    from participant.runtime.execution.steps.thread_slots import Slot
 
 log = logging.getLogger("cleancut.participant.steps")
 

@@ -9,13 +9,12 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Entry, Kind, State
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
 
 REPLAY_SECONDS: Final = 2.0
 """Most replays take milliseconds. A slow one must not hold up the start of a program, or an answer."""

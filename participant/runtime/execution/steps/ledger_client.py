@@ -10,7 +10,7 @@ from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from participant.agents.failures.policies import Backoff
-from participant.agents.replay.history import encode
+from participant.agents.replay.history import ReplayHistory, encode
 from participant.agents.rollbacks import turn_order
 from participant.agents.steps.interrupted import is_abandoned_tool, needing_no_decision
 from participant.effects.entries import Entry, Kind, Place, State
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.history import ReplayHistory
     from participant.agents.steps.rules import Call
     from participant.effects.backend import EffectBackend
     from participant.runtime.base.clock import Clock

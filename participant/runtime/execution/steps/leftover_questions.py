@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from participant.agents.replay.history import decode_traits
 from participant.agents.steps.rules import TurnEnd
-from participant.effects.entries import Kind, State, reworded_token
+from participant.effects.entries import Entry, Kind, State, reworded_token
 from participant.runtime.execution.steps.skipped_questions import TurnRecords
 from protocol.errors import ABOUT_PROGRAM
 
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.questions import Questions
     from participant.runtime.execution.steps.running import Runner

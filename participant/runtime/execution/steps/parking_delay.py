@@ -10,12 +10,11 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.steps.rules import StepCall
+from participant.agents.steps.rules import StepCall, StepUndecided
 from participant.effects.entries import State, plain_name
 from protocol.limits import PARKING_WAIT_SECONDS_MAX
 
 if TYPE_CHECKING:
-    from participant.agents.steps.rules import StepUndecided
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.steps.ledger_client import LedgerClient

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from participant.agents.hosting.host import WaitingQuestion
+from participant.agents.hosting.host import AgentHost, WaitingQuestion
 from participant.agents.replay.late_answers import is_late, mark_late
-from participant.agents.steps.rules import PLAIN, check_given_enums, encode_given
-from participant.effects.entries import Kind, State, intent_digest, reworded_token
+from participant.agents.steps.rules import PLAIN, AskCall, TurnSteps, check_given_enums, encode_given
+from participant.effects.entries import Entry, Kind, State, intent_digest, reworded_token
 from participant.effects.ledger import Claimed
 from participant.runtime.execution.replay.patches import note_question
 from participant.runtime.execution.replay.run import run_of
@@ -31,9 +31,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
-    from participant.agents.steps.rules import AskCall, TurnSteps
-    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.steps.ledger_client import LedgerClient

@@ -18,14 +18,14 @@ import functools
 import logging
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from participant.agents.hosting.host import files_of
+from participant.agents.hosting.host import AgentHost, files_of
 from participant.agents.replay.ends import parking_of
 from participant.effects.entries import Kind, effect_token, intent_digest, plain_name, round_token, shown_call
 from participant.runtime.base.part import Part
 from participant.runtime.execution.replay import added_steps, clocks
 from participant.runtime.execution.replay.identities import identify
 from participant.runtime.execution.replay.pending import PendingResult
-from participant.runtime.execution.replay.run import existing_run, is_busy, run_of
+from participant.runtime.execution.replay.run import HandlerRun, existing_run, is_busy, run_of
 from participant.runtime.execution.steps.attempts import StepCaller
 from participant.runtime.execution.steps.closing import EntryCloser
 from participant.runtime.execution.steps.decisions import Decisions
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Sequence
 
     from participant.agents.context import Context
-    from participant.agents.hosting.host import AgentHost
     from participant.agents.hosting.turn import Turn
     from participant.agents.steps.heuristics.fresh import Now
     from participant.agents.steps.rules import Call, TurnSteps
@@ -59,7 +58,6 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Clock
     from participant.runtime.execution.permits.client import PermitClient
     from participant.runtime.execution.replay.call_executor import Work
-    from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.shared.lease import LeaseManager
     from participant.runtime.shared.user_code.hooks import Hooks
     from protocol.control.alerts import Alert

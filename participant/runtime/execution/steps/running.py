@@ -14,7 +14,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from participant.agents.steps.doubt import Doubt
-from participant.agents.steps.rules import IN_COMPENSATION
+from participant.agents.steps.rules import IN_COMPENSATION, StepCall, TurnSteps
 from participant.effects.entries import State, plain_name, step_around
 from participant.runtime.execution.replay.run import run_of
 from protocol.control.alerts import RETRYING, Alert
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Coroutine, Iterator
 
     from participant.agents.context import Context
-    from participant.agents.steps.rules import StepCall, TurnSteps
     from participant.agents.streaming import StepSource
     from participant.effects.ledger import Known
     from participant.runtime.execution.permits.permit import Permit

@@ -5,11 +5,11 @@ from __future__ import annotations
 from enum import Enum
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
-from participant.agents.hosting.host import WaitingQuestion
+from participant.agents.hosting.host import AgentHost, WaitingQuestion
 from participant.agents.steps.rules import PLAIN, DidNotHappen
-from participant.effects.entries import LEFT_OVER, UNANSWERED, State, declined, plain_name
+from participant.effects.entries import LEFT_OVER, UNANSWERED, Entry, State, declined, plain_name
 from participant.effects.ledger import Claimed
-from participant.effects.parked import is_about
+from participant.effects.parked import Parked, is_about
 from protocol.epochs.course import PROGRAM, SETTLED
 from protocol.errors import Refused
 from protocol.json_struct import FrozenJsonStruct
@@ -18,9 +18,6 @@ from protocol.plain import Plain
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
-    from participant.effects.parked import Parked
     from participant.runtime.execution.steps.runner import StepRunner
     from participant.state.encoding.schema import Schema
     from protocol.epochs.sleeping_turns import SleepingTurn

@@ -16,9 +16,9 @@ import msgspec
 from participant.agents.replay.history import decode_page
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import PLAIN
-from participant.effects.entries import Kind, State, shown_arguments, step_around
-from participant.runtime.execution.replay.run import existing_run, run_of
-from protocol.epochs.journal import REPLAY_HISTORY
+from participant.effects.entries import Entry, Kind, State, shown_arguments, step_around
+from participant.runtime.execution.replay.run import HandlerRun, existing_run, run_of
+from protocol.epochs.journal import REPLAY_HISTORY, FinishedStep, Position
 from protocol.history.records import SKIPPED, Step, step_of
 
 if TYPE_CHECKING:
@@ -26,9 +26,6 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.effects.entries import Entry
-    from participant.runtime.execution.replay.run import HandlerRun
-    from protocol.epochs.journal import FinishedStep, Position
 
 
 class TurnRecords:

@@ -11,14 +11,13 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from participant.agents.admission.fair_queue import FairQueue
+from participant.agents.admission.fair_queue import FairQueue, Flow, Group
 from participant.agents.admission.flows import may_take_slot
 from protocol.control.alerts import MAX_STEPS, Alert
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.agents.admission.fair_queue import Flow, Group
     from participant.agents.steps.rules import StepCall
 
 _ALERT_AFTER_NS: Final = 60_000_000_000

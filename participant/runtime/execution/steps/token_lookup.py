@@ -25,7 +25,7 @@ from participant.agents.steps.failed_steps import round_of
 from participant.agents.steps.other_turns import canonical_digest, is_same_effect
 from participant.agents.steps.owners import is_another
 from participant.agents.steps.side_effects import has_acted
-from participant.effects.entries import Place, State, next_token
+from participant.effects.entries import Entry, Place, State, next_token
 from participant.effects.undone import StepRequest, UndoneEffects
 from protocol.errors import SnapshotError
 
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
     from participant.agents.steps.rules import Call
-    from participant.effects.entries import Entry
     from participant.effects.recovery_history import RecoveryHistory
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.persistence.ledgers.view import LedgerView

@@ -23,9 +23,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from participant.logs.turns.records import ProcessStartRecord, decode_records
-from participant.logs.turns.replay import BrokenLog, Replay, state_versions
+from participant.logs.turns.replay import BrokenLog, LoadResumed, Replay, Replayed, state_versions
 from participant.logs.turns.writer import TurnLogWriter
-from protocol.system.uptime import read_clocks
+from protocol.system.uptime import Clocks, read_clocks
 from protocol.version import __version__
 
 if TYPE_CHECKING:
@@ -33,12 +33,10 @@ if TYPE_CHECKING:
 
     from participant.agents.hosting.host import AgentHost
     from participant.logs.parts import WriterId
-    from participant.logs.turns.replay import LoadResumed, Replayed
     from participant.logs.turns.shards import ReplayedShards
     from participant.runtime.persistence.disk.log import LogPart
     from participant.snapshots.keys.table import KeyTable
     from participant.state.encoding.serializers import PickleAllowed
-    from protocol.system.uptime import Clocks
 
 
 class TurnLogFile:

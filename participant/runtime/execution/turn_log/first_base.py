@@ -16,13 +16,12 @@ from participant.effects.coverage import unnamed
 from participant.logs.parts import WriterId
 from participant.logs.segment import CorruptLog
 from participant.runtime.persistence.disk.turn_base import TURNS_FORMAT, TurnBase, read_base, write_base
-from protocol.control.messages import Restore
+from protocol.control.messages import NewMember, Restore
 from protocol.system.uptime import Clocks, read_clocks
 
 if TYPE_CHECKING:
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.disk.log import LogPart
-    from protocol.control.messages import NewMember
 
 RESTORE_FILE: Final = "restoring"
 

@@ -30,26 +30,28 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 
-from participant.agents.hosting.host import decode_envelope
+from participant.agents.hosting.host import AgentHost, decode_envelope
 from participant.logs.parts import PartName
 from participant.logs.segment import CorruptLog
 from participant.logs.turns.records import (
     ArrivedRecord,
     BegunRecord,
+    DecidedRecord,
     DiscardedRecord,
     ForgottenRecord,
     OvertakingRecord,
     ResumedRecord,
     ShardsRecord,
+    UndeliveredRecord,
     WokenRecord,
     history_in,
 )
-from participant.logs.turns.replay import BrokenLog, state_versions
+from participant.logs.turns.replay import BrokenLog, Replayed, state_versions
 from participant.logs.turns.shards import ReplayedShards
 from participant.machine.peers import ResumedStreams
 from participant.runtime.base.part import Part
 from participant.runtime.execution.turn_log.file import TurnLogFile
-from participant.runtime.persistence.disk.folder import WriterId
+from participant.runtime.persistence.disk.folder import LocalFolder, WriterId
 from participant.runtime.persistence.disk.turn_base import (
     BASE_NAME,
     TURNS_FORMAT,
@@ -65,28 +67,24 @@ from protocol.calls import READ_TYPE
 from protocol.channels.items import encode_message_item
 from protocol.channels.resumption import GIVE_UP_LOG, Resumption, UnfitLog
 from protocol.control.alerts import one_line
-from protocol.epochs.journal import STATUS, for_history
-from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
-from protocol.ids import AgentId, ClusterIdentity
+from protocol.epochs.journal import STATUS, FinishedStep, for_history
+from protocol.errors import FencedError, ObjectCorrupt, ObjectMissing, RecoveryError, SnapshotError, StoreError
+from protocol.ids import AgentId, ClusterIdentity, ParticipantId
 from protocol.limits import MIB, REASON_CHARS_MAX
 from protocol.outputs.output import Output
 from protocol.shards import NO_SHARDS, Shards
 from protocol.system.failpoints import fp
-from protocol.system.uptime import read_clocks
+from protocol.system.uptime import Clocks, read_clocks
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.failures.policies import RetryAfter, Stopped
-    from participant.agents.hosting.host import AgentHost
-    from participant.logs.turns.records import DecidedRecord, UndeliveredRecord
-    from participant.logs.turns.replay import Replayed
     from participant.logs.turns.writer import Committed
     from participant.machine.events import ChangeShards, Delivery, LogReceived, LogSent, Positions
     from participant.machine.machine import ParticipantMachine
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.execution.outputs import OutputDelivery
-    from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.persistence.disk.log import Log
     from participant.runtime.persistence.epochs.loader import EpochLoader, Loaded
     from participant.runtime.shared.observer import TurnLogObserver
@@ -94,11 +92,7 @@ if TYPE_CHECKING:
     from protocol.control.messages import Restore, Resume
     from protocol.envelope import Envelope
     from protocol.epochs.dead_letters import Letter
-    from protocol.epochs.journal import FinishedStep
     from protocol.epochs.manifest import StopCause
-    from protocol.errors import SnapshotError
-    from protocol.ids import ParticipantId
-    from protocol.system.uptime import Clocks
 
 log = logging.getLogger("cleancut.participant.turns")
 

@@ -28,8 +28,8 @@ from participant.agents.replay.binding import Sort
 from participant.agents.steps.errors import decode_error
 from participant.legacy.edits.edited_waits import FOREVER, event_of
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
-from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, decode_note
-from protocol.epochs.journal import SEND
+from protocol.calls import CALL, CANCEL_TYPE, CANCELLED, Answer, decode_note
+from protocol.epochs.journal import SEND, FinishedStep, Position
 from protocol.errors import incurable
 
 if TYPE_CHECKING:
@@ -41,9 +41,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.workflows.sending import Sender
-    from protocol.calls import Answer
     from protocol.envelope import Envelope
-    from protocol.epochs.journal import FinishedStep, Position
 
 _CANCEL_SENT: Final = b"cleancut child cancelled\0"
 _TOO_LATE: Final = b"cleancut child had ended\0"

@@ -29,14 +29,13 @@ from participant.agents.steps.write_offs import standing_effects
 from participant.runtime.execution.steps.given_up import CANCEL_ITERATIONS
 from protocol import checks
 from protocol.calls import CALL, decode_note
-from protocol.epochs.journal import REPLY, SEND
+from protocol.epochs.journal import REPLY, SEND, Position
 
 if TYPE_CHECKING:
     from participant.runtime.execution.replay.call_executor import Work
     from participant.runtime.execution.replay.operation import Operation
     from participant.runtime.execution.replay.run import HandlerRun
     from participant.runtime.execution.replay.state import RunState
-    from protocol.epochs.journal import Position
 
 _WAS_LOST: Final = b"cleancut compensation given up"
 

@@ -17,13 +17,13 @@ from participant.hidden import require_package
 from participant.runtime.base.plain_log import DATA_LOCATIONS
 from participant.runtime.base.threads import in_thread
 from participant.runtime.lifecycle.database_mode.address import hosts_of
-from participant.runtime.lifecycle.database_mode.settings import mint_id
+from participant.runtime.lifecycle.database_mode.settings import Moved, mint_id
 from participant.runtime.lifecycle.folder_mode.claim import describe_program
 from participant.runtime.lifecycle.other_release import wait_for_other_release
 from participant.runtime.network.connection.in_database import LeaderUpdates, WorkerControl
 from protocol.errors import ConfigError, StoreError
 from protocol.lazy import import_quickly
-from protocol.postgres.cluster import TABLES, VARIABLE, create_cluster, has_table, read_cluster
+from protocol.postgres.cluster import TABLES, VARIABLE, Cluster, create_cluster, has_table, read_cluster
 from protocol.postgres.earlier_release import EarlierRelease
 from protocol.postgres.pool import Pool
 from protocol.postgres.statements import UNSAFE, loses_commits
@@ -38,11 +38,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from participant.config import ParticipantConfig
-    from participant.runtime.lifecycle.database_mode.settings import Moved
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.runtime.shared.program import Program
     from protocol.control.embedded import ApiPort, RunningWorker
-    from protocol.postgres.cluster import Cluster
 
 log = logging.getLogger("cleancut.participant")
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from participant.runtime.shared.program import RENAMED_KIND_REMEDY
 from protocol import checks
 from protocol.errors import ConfigError
-from protocol.restore.last_program import read_last_program
+from protocol.restore.last_program import LastProgram, read_last_program
 from protocol.system.folder import DESCRIPTION_NAME, LOCAL_NAME, ORIGINAL_NAME, UNUSED_NAME, local_root
 from protocol.system.original import is_proven_copy
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.config import ParticipantConfig
-    from protocol.restore.last_program import LastProgram
 
 
 def check_folder(folder: Path, config: ParticipantConfig, program: LastProgram) -> None:

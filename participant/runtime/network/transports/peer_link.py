@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from participant.machine.events import FrameArrived, PeerConnected, PeerDisconnected
-from protocol.channels.frames import KIND_LOAD, KIND_STREAMED
+from participant.machine.events import Event, FrameArrived, PeerConnected, PeerDisconnected, SendFrame
+from protocol.channels.frames import KIND_LOAD, KIND_STREAMED, FrameCodec, FrameHeader
 from protocol.errors import WireError
 from protocol.ids import ParticipantId
 from protocol.limits import LOGGED_SOURCES_MAX
@@ -14,8 +14,6 @@ from protocol.limits import LOGGED_SOURCES_MAX
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from participant.machine.events import Event, SendFrame
-    from protocol.channels.frames import FrameCodec, FrameHeader
     from protocol.members import Member
     from protocol.ports import Transport
 

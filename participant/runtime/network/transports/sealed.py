@@ -29,7 +29,7 @@ from participant.runtime.network.transports.shared_port import ServeRequests, Sh
 from protocol.channels.addresses import key_of, with_key, without_key
 from protocol.channels.frames import HEADER_BYTES
 from protocol.errors import ForgedFrame
-from protocol.ports import ConnectsOnFirstUse, DialsPeers
+from protocol.ports import ConnectsOnFirstUse, DialsPeers, FrameSink, Transport
 from protocol.separate_keys import ParticipantKey
 
 if TYPE_CHECKING:
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
     from protocol.ids import ChannelId
     from protocol.keys import ClusterKeys
-    from protocol.ports import FrameSink, Transport
 
 log = logging.getLogger("cleancut.participant")
 

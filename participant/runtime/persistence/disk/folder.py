@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
-from participant.logs.encryption import decrypted, encrypted
+from participant.logs.encryption import KeySource, decrypted, encrypted
 from participant.logs.parts import WriterId
 from participant.logs.segment import CorruptLog
-from participant.runtime.persistence.disk.cluster_ownership import FOLDER_REMEDY
+from participant.runtime.persistence.disk.cluster_ownership import FOLDER_REMEDY, ClusterOwnership
 from protocol.data_format import DATA_FORMAT, too_new
 from protocol.errors import ConfigError, FencedError, ObjectCorrupt, StoreError
 from protocol.system.disk_space import DiskSpace
@@ -34,8 +34,6 @@ from protocol.system.temp_files import remove_old
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from participant.logs.encryption import KeySource
-    from participant.runtime.persistence.disk.cluster_ownership import ClusterOwnership
 
 __all__ = [
     "ENCRYPTED_FILES",

@@ -34,7 +34,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from participant.logs.parts import PartName, RecordRun, WritesAtOnce
+from participant.logs.parts import Extent, LogBackend, PartName, RecordRun, WriterId, WritesAtOnce
 from participant.runtime.base.asyncio_internals import may_have_ready_callbacks
 from participant.runtime.base.threads import LowLatencyThread
 from protocol.errors import FencedError, LimitExceeded, StoreError
@@ -43,7 +43,6 @@ from protocol.limits import KIB, LOG_BATCH_TARGET_BYTES, LOG_RECORD_BYTES_MAX, L
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from participant.logs.parts import Extent, LogBackend, WriterId
     from participant.logs.segment import Batch
 
 logger = logging.getLogger("cleancut.participant.log")

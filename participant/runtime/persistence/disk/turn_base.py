@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import msgspec
 
 from participant.logs.segment import CorruptLog
-from participant.machine.events import Positions
+from participant.machine.events import Delivery, Positions
 from protocol.control.messages import Restore
 from protocol.shards import NO_SHARDS, Shards
 from protocol.system.uptime import Clocks
@@ -21,7 +21,6 @@ from protocol.system.uptime import Clocks
 if TYPE_CHECKING:
     from participant.agents.hosting.host import AgentHost
     from participant.logs.turns.shards import ReplayedShards
-    from participant.machine.events import Delivery
     from participant.machine.peers import ResumedStreams
     from participant.runtime.persistence.disk.folder import LocalFolder
     from participant.snapshots.keys.table import KeyTable

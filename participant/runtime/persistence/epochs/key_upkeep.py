@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from participant.runtime.base.part import Part
 from participant.runtime.base.threads import in_thread
-from participant.snapshots.keys.runs import EMPTY_BLOCK
+from participant.snapshots.keys.runs import EMPTY_BLOCK, Block
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, ObjectMissing, StoreError
 from protocol.limits import KEYS_DISPLACING, KEYS_KEPT_SECONDS, REPLY_CACHE_BYTES
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from participant.runtime.base.tasks import TaskSet
     from participant.runtime.persistence.epochs.writer import EpochWriter
     from participant.snapshots.keys.compaction import Compactor, Steps
-    from participant.snapshots.keys.runs import Block
     from participant.snapshots.keys.table import KeyTable, Segment
     from protocol.ports import ObjectStore
 

@@ -30,7 +30,7 @@ from participant.agents.persistence.shard_notes import RENEWED, ShardNotes
 from participant.agents.restoration import Restoration
 from participant.agents.scheduling import start_schedules
 from participant.effects.coverage import NONE, unnamed
-from participant.logs.inputs import digests_as_sent
+from participant.logs.inputs import InputDigests, digests_as_sent
 from participant.runtime.base.backoff import JitteredBackoff
 from participant.runtime.base.scratch import ScratchFile
 from participant.runtime.base.threads import in_thread
@@ -39,19 +39,19 @@ from participant.snapshots.decode_ahead import decode_ahead
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.loading import Share
 from participant.snapshots.keys.table import KeyTable
-from participant.snapshots.loading import read_agent, split_envelopes
+from participant.snapshots.loading import SavedAgent, read_agent, split_envelopes
 from participant.snapshots.packing import PRODUCTION, EncodingLimits
 from participant.snapshots.reuse import note_loaded
 from participant.snapshots.sleepers import is_forgotten, load_stored, samples, waking, was_quiet, with_ledgers
 from participant.snapshots.takeover import StateHash, renamed_bytes
-from participant.state.encoding.serializers import allow_own_pickle
-from protocol.control.messages import Restore
+from participant.state.encoding.serializers import PickleAllowed, allow_own_pickle
+from protocol.control.messages import Restore, Resume
 from protocol.epochs.contents import decode_envelope
 from protocol.epochs.documents import loaded_refs
-from protocol.epochs.journal import renamed_calls
+from protocol.epochs.journal import OpenQuestion, renamed_calls
 from protocol.epochs.packs import ChunkReader
 from protocol.errors import ObjectCorrupt, ObjectMissing, RecoveryError, StoreError
-from protocol.ids import ClusterName
+from protocol.ids import ClusterName, ParticipantId
 from protocol.limits import KIB, RESTORE_RETRY_NS, SLEEPERS_CHECK_NS
 from protocol.restore.ancestry import identity_of
 from protocol.restore.damage import epoch_without, find_damage
@@ -63,16 +63,10 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 
     from participant.agents.hosting.host import AgentHost
-    from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
     from participant.runtime.base.clock import Clock
-    from participant.snapshots.loading import SavedAgent
     from participant.snapshots.scratch import NewScratch
-    from participant.state.encoding.serializers import PickleAllowed
-    from protocol.control.messages import Resume
-    from protocol.epochs.journal import OpenQuestion
     from protocol.epochs.manifest import AgentSnapshot, ChunkRef, LocalSnapshot
-    from protocol.ids import ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
 

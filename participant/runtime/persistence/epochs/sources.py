@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 
 from participant.agents.admission.backlog import Backlog
-from participant.logs.inputs import came_with_token, message_digest
+from participant.logs.inputs import InputDigests, came_with_token, message_digest
 from participant.snapshots.filed import SleeperIndex
 from participant.snapshots.keys.loading import KeyLoader, Share
 from participant.snapshots.keys.table import KeyTable
@@ -29,8 +29,8 @@ from participant.snapshots.takeover import (
     renamed_bytes,
     renamed_delivery,
 )
-from participant.state.encoding.serializers import allow_pickle, refuse_foreign_pickles
-from protocol.control.messages import Restore
+from participant.state.encoding.serializers import PickleAllowed, allow_pickle, refuse_foreign_pickles
+from protocol.control.messages import Restore, Resume
 from protocol.epochs.contents import decode_envelope
 from protocol.epochs.digests import manifest_key
 from protocol.epochs.documents import decode_manifest
@@ -38,28 +38,22 @@ from protocol.epochs.key_runs import NO_DIGEST
 from protocol.epochs.packs import ChunkReader
 from protocol.epochs.sleeper_files import is_tombstone
 from protocol.epochs.stored import StoredEpoch, read_snapshot, with_members
-from protocol.epochs.suspension import kept_with
+from protocol.epochs.suspension import SuspendedPart, kept_with
 from protocol.errors import ObjectCorrupt, RecoveryError
-from protocol.ids import Epoch
+from protocol.ids import Epoch, ParticipantId
 from protocol.limits import CONTENT_BYTES_MAX, MANIFEST_BYTES_MAX
-from protocol.shards import NO_SHARDS, Shards
+from protocol.shards import NO_SHARDS, Shards, Stay
 from protocol.system.failpoints import fp_store
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
 
-    from participant.logs.inputs import InputDigests
     from participant.machine.events import Delivery
     from participant.snapshots.packing import EncodingLimits
     from participant.snapshots.scratch import NewScratch
-    from participant.state.encoding.serializers import PickleAllowed
-    from protocol.control.messages import Resume
     from protocol.epochs.manifest import ChunkRef, LocalSnapshot, Manifest, ManifestMember
-    from protocol.epochs.suspension import SuspendedPart
-    from protocol.ids import ParticipantId
     from protocol.keys import ClusterKeys
     from protocol.ports import ObjectStore
-    from protocol.shards import Stay
 
 log = logging.getLogger("cleancut.participant")
 

@@ -24,7 +24,7 @@ from participant.agents.replay.history import is_dormant
 from participant.effects.entries import Entry, Kind, State
 from participant.effects.ledger import RetentionClass
 from participant.logs.compression import compressed, decompressed
-from participant.logs.encryption import decrypted, encrypted, reencrypted
+from participant.logs.encryption import KeySource, decrypted, encrypted, reencrypted
 from protocol.errors import ObjectCorrupt, Unreachable
 from protocol.system.fsync import sync
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from participant.effects.undone import StepRequest
-    from participant.logs.encryption import KeySource
     from protocol.storage.encrypted import Key
 
 _ROWS_AT_ONCE: Final = 500

@@ -21,30 +21,26 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from participant.effects.backend import BaseEffects, applied, by_time
+from participant.effects.backend import BaseEffects, Operation, Rule, applied, by_time
 from participant.effects.coverage import NONE, is_unnamed
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Entry, Kind, State
 from participant.effects.ledger import Claimed, Known, Put, RetentionClass
-from participant.logs.parts import WriterId
+from participant.logs.parts import RecordRun, WriterId
 from participant.logs.segment import array_header
 from participant.runtime.persistence.ledgers.view import LedgerView
 from participant.runtime.persistence.postgres import step_rows
 from participant.runtime.persistence.postgres.step_rows import Change, Row, StepRows, columns_of
 from protocol.control.alerts import ASYNC_STANDBY, GAP, Alert
 from protocol.errors import FencedError, Unreachable
-from protocol.outputs.output import FenceState
+from protocol.outputs.output import FenceState, FencingToken
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
 
-    from participant.effects.backend import Operation, Rule
-    from participant.effects.entries import Entry
     from participant.logs.encryption import KeySource
-    from participant.logs.parts import RecordRun
     from participant.runtime.persistence.disk.log import Log
     from participant.runtime.persistence.ledgers.archive import Archive
     from participant.runtime.persistence.postgres.folder import DatabaseFolder
-    from protocol.outputs.output import FencingToken
 
 
 SHORT_STEP_SECONDS: Final = 1.0

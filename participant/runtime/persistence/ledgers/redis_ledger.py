@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from participant.effects.backend import BaseEffects, applied, by_time
+from participant.effects.backend import BaseEffects, Operation, Rule, applied, by_time
 from participant.effects.coverage import SHARED, covered_by_shared
 from participant.effects.documents import cursor
 from participant.effects.entries import Entry, Kind, Place, State
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
-    from participant.effects.backend import Operation, Rule
     from participant.runtime.persistence.ledgers.view import Selection
     from protocol.control.operator_requests import Cursor
     from protocol.ids import ClusterIdentity

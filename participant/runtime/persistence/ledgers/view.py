@@ -13,13 +13,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from participant.agents.replay.history import is_dormant
 from participant.effects.backend import by_time
 from participant.effects.documents import cursor
-from participant.effects.entries import Kind, State
+from participant.effects.entries import Entry, Kind, State
 from protocol.limits import CONSULT_ROWS_MAX, UNDONE_LOADED_BYTES_MAX, UNDONE_LOADED_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
-    from participant.effects.entries import Entry
     from participant.runtime.persistence.ledgers.archive import Archive
     from protocol.control.operator_requests import Cursor
 

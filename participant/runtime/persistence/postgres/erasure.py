@@ -11,18 +11,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.logs.compression import decompressed
 from participant.logs.encryption import decrypted, encrypted
-from participant.logs.inputs import decode_records
+from participant.logs.inputs import LogRecord, decode_records
 from participant.logs.parts import PartName, RecordRun
 from participant.logs.segment import CorruptLog, array_header
 from participant.runtime.persistence.disk.turn_base import BASE_NAME, decode_base
-from participant.runtime.persistence.postgres.database import LEFT_NAME, OF_CLUSTER
+from participant.runtime.persistence.postgres.database import LEFT_NAME, OF_CLUSTER, Database
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from participant.logs.erasure import InputEraser
-    from participant.logs.inputs import LogRecord
-    from participant.runtime.persistence.postgres.database import Database
 
 # ruff: noqa: S608 - statements are made of constants
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from participant.logs.compression import decompressed, stored_run
 from participant.logs.encryption import decrypted, encrypted
-from participant.logs.parts import Extent, PartName
+from participant.logs.parts import Extent, PartName, RecordRun, WriterId
 from participant.logs.segment import Batch, CorruptLog, array_header
 from protocol.limits import MIB
 
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
     from participant.logs.erasure import InputEraser
-    from participant.logs.parts import RecordRun, WriterId
     from participant.runtime.persistence.postgres.database import Database
 
 PAGE_ROWS: Final = 2_000

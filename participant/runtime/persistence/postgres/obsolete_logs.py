@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from participant.runtime.persistence.postgres.database import LEFT_NAME, OF_CLUSTER
+from participant.runtime.persistence.postgres.database import LEFT_NAME, OF_CLUSTER, Database
 
 if TYPE_CHECKING:
-    from participant.runtime.persistence.postgres.database import Database
     from protocol.restore.ancestry import Ancestry
 
 # ruff: noqa: S608 - statements are made of constants

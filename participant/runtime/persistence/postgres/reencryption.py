@@ -7,11 +7,11 @@ were read. So no writer is fenced, no change is undone, and the rewrite can be k
 from __future__ import annotations
 
 import zlib
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from participant.logs.encryption import reencrypted
 from participant.runtime.persistence.disk.folder import ENCRYPTED_FILES
-from participant.runtime.persistence.postgres.database import OF_CLUSTER
+from participant.runtime.persistence.postgres.database import OF_CLUSTER, Database
 from participant.runtime.persistence.reencryption import KEY_FILE, Reencrypted, reencrypted_file
 from protocol.data_format import DATA_FORMAT
 from protocol.errors import ObjectCorrupt
@@ -20,9 +20,7 @@ from protocol.system.folder import WORKSPACES_NAME
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from typing import Any
 
-    from participant.runtime.persistence.postgres.database import Database
     from protocol.storage.encrypted import Key
 
 # ruff: noqa: S608 - statements are made of constants

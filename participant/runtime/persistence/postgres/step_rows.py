@@ -14,14 +14,13 @@ import msgspec
 
 from participant.effects.entries import Entry
 from participant.effects.ledger import RetentionClass
-from participant.logs.encryption import decrypted, encrypted
+from participant.logs.encryption import KeySource, decrypted, encrypted
 from protocol.errors import ObjectCorrupt
 from protocol.limits import MIB
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
-    from participant.logs.encryption import KeySource
     from participant.runtime.persistence.postgres.database import Database
 
 PAGE_ROWS: Final = 1_000

@@ -10,8 +10,8 @@ import asyncio
 import inspect
 import logging
 from collections import Counter
-from collections.abc import Iterable
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, cast
@@ -29,16 +29,12 @@ from participant.runtime.base.part import Part
 from participant.runtime.base.trace import current_trace
 from participant.runtime.shared.user_code.exits import contained
 from protocol.errors import ConfigError
-from protocol.headers import without_trace
+from protocol.headers import Headers, without_trace
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine, Iterator
-    from contextlib import AbstractContextManager
-
     from participant.agents.hosting.turn import Turn
     from participant.agents.steps.rules import Call
     from protocol.envelope import Envelope
-    from protocol.headers import Headers
 
 log = logging.getLogger("cleancut.participant.hooks")
 
