@@ -58,6 +58,10 @@ if TYPE_CHECKING:
     from coordinator.ledger import Ledger, ParticipantRecord, RollbackRecord
 
 _BATCH_BYTES = COMMAND_BYTES_MAX - 1024
+_TOO_MANY_LOGS = (
+    "a restore cannot record how far its preview has read the logs of so many participants. Name the inputs with "
+    "--leave-out, or stop their senders and request the restore over the HTTP API without `seen`"
+)
 
 
 class _Restored(NamedTuple):
@@ -154,6 +158,8 @@ class Rollbacks:
             context.answer(
                 event.request, ok=True, outcome="begun", incarnation=running.incarnation, epoch=running.epoch
             )
+        elif command_bytes(event.through) > RESTORE_NAMES_BYTES_MAX:
+            context.refuse(event.request, "left-out-full", _TOO_MANY_LOGS)
         elif refusal := self._immovable(event.moves):
             context.refuse(event.request, "not-placed", refusal)
         else:

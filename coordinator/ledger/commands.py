@@ -73,7 +73,7 @@ FULL_EPOCHS: Final = 8
 RELAYS_INPUT: Final = 9
 """Version of the registration of a participant that has an input log and no agents."""
 CODES: Final = 10
-"""Version of a start that has a purpose, and of a failed rollback that reports a damaged pack."""
+"""Version of a command with a field that 0.8.0 lacks."""
 SENTENCE_CHARS_MAX: Final = 400
 """Length limit of a cause or reason. An escaped character takes up to 12 bytes, and two texts must fit a command."""
 WAITING_NOTES_MAX: Final = 16
@@ -865,6 +865,8 @@ def version_of(command: Command) -> int:
     if isinstance(command, StartCommand) and command.purpose is not msgspec.UNSET:
         return CODES
     if isinstance(command, RollbackFailedCommand) and command.damage:
+        return CODES
+    if isinstance(command, RollbackCommand) and command.through:
         return CODES
     if isinstance(command, ConfigureCommand) and command.policy.full_every_ns:
         return FULL_EPOCHS

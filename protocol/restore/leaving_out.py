@@ -39,8 +39,6 @@ NEWER_HINT: Final = (
 _UNREAD: Final = "unread"
 """The id of the consequence for a log that was not read. For other logs it is a position."""
 _NAMED_MAX: Final = 8
-_LIMITED_LOGS_MAX: Final = 100
-"""Their positions must fit into a command of the coordinators' ledger."""
 
 
 def token_digest(token: str) -> str:
@@ -90,8 +88,8 @@ class InputExclusion(NamedTuple):
 
     def limited_to(self, seen: Iterable[Consequence], participants: Collection[str]) -> InputExclusion:
         """Exclude no input that came after a preview, not even if it arrives while the restore begins."""
-        if not self.everything or len(participants) > _LIMITED_LOGS_MAX:
-            return self._replace(keep_newer=False)
+        if not self.everything:
+            return self
         ids = dict.fromkeys(participants, "0")
         ids |= {item.subject: item.id for item in seen if item.kind == "input" and item.subject in ids}
         positions = (

@@ -280,7 +280,7 @@ class Operations:
             incompatible: A participant cannot load an agent's state, or lacks a sink for its outputs.
             input-missing: A participant no longer has all input that came after the epoch.
             input-reordered: An agent could get its later input in another order.
-            left-out-full: The ledger cannot remember more tokens as left out.
+            left-out-full: The ledger cannot remember that so much is left out.
             corrupt: The epoch is damaged.
             busy: Another requested restore has not started yet.
             epoch-committed: The epoch comes from a backup, and a newer one has since committed to the store.

@@ -756,6 +756,16 @@ def test_map_that_is_invalid_is_refused_by_name_and_nothing_happens(renames, wor
     assert world.ledger.state.incarnation == 1
 
 
+@pytest.mark.parametrize(("logs", "code"), [(500, None), (1_000, "left-out-full")])
+def test_a_restore_records_how_far_each_log_was_previewed_or_is_refused(logs, code):
+    world = with_epoch("a", "b")
+    through = tuple((f"worker-{number:013}", 1_000_000) for number in range(logs))
+    request = world.restore(1, leave_out=(), through=through)
+    world.run(until=lambda: request in world.answers)
+    assert world.answers[request].get("code") == code
+    assert [rule.through for rule in world.ledger.state.left_out] == ([] if code else [through])
+
+
 def test_map_to_a_name_that_nobody_hosts_is_refused_by_name():
     world = with_epoch("a", "b")
     world.kill_participant("b")

@@ -149,6 +149,13 @@ def test_input_that_arrives_after_the_preview_is_a_difference_and_is_never_left_
     assert read_log("down", [taken("unseen")], limited).left_out == 1, "the preview has said so"
 
 
+def test_newer_input_is_kept_however_many_participants_there_are():
+    everything = InputExclusion(everything=True)
+    seen = preview_of(everything, a=[taken("shown")]).preview
+    limited = everything.limited_to(seen, ["a", *(f"worker-{number}" for number in range(1_000))])
+    assert read_log("a", [taken("shown"), taken("newer")], limited).left_out == 1
+
+
 def test_newer_input_that_is_kept_needs_an_order_but_a_log_that_is_left_out_unread_does_not():
     everything = InputExclusion(everything=True, keep_newer=True)
     seen = preview_of(everything, a=[], b=[], down="it is not running").preview
