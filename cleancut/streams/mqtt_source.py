@@ -2,6 +2,10 @@
 
 A broker drops what exceeds a session's queue, which in mosquitto has 1,000 messages. Those that it has sent do not
 count. So the source lets it send as many as MQTT allows, and bounds its memory by not reading from the socket.
+
+Once 1,000 packets wait for a socket, mosquitto *withholds* further ones until the session's next connection. Newer
+messages overtake them, which shows as a jump in the packet ids. So a connection is replaced when a backlog ends, in
+such a jump or in silence.
 """
 
 from __future__ import annotations
@@ -34,8 +38,10 @@ _WINDOW: Final = 65_535
 """Unacknowledged messages."""
 _BATCH: Final = 256
 """Messages that share one sync of the input log."""
+_BACKLOG: Final = 500
+"""Messages in a row after which some may be withheld. It allows for other packets among mosquitto's 1,000."""
 _NEVER_EXPIRES: Final = 0xFFFFFFFF
-_DROPPED_ANSWER_SECONDS: Final = 2.0
+_PROBE_SECONDS: Final = 0.5
 _ARRIVED_BYTES_MAX: Final = 64 * MIB
 _MESSAGE_OVERHEAD: Final = 512
 """About what the objects of a message take, so that the limit also bounds empty ones with QoS 0."""
@@ -103,7 +109,7 @@ class MqttSource(QueueSource):
 
     async def connect(self, host: SourceHost) -> Queue:
         client_id = self._client_id or f"cleancut-{host.cluster}-{self.name}"
-        queue = _Subscription(MqttConnection(self._broker, client_id), self._filters)
+        queue = _Subscription(self._broker, client_id, self._filters)
         try:
             await queue.open()
         except BaseException:
@@ -147,30 +153,79 @@ def _matches(text: str, topic: str) -> bool:
     return topic_matches_sub(text.split("/", 2)[-1] if text.startswith("$share/") else text, topic)
 
 
+class _Inflow(MqttConnection):
+    """A connection, and the messages that it has brought in order."""
+
+    def __init__(self, broker: Broker, client_id: str) -> None:
+        super().__init__(broker, client_id)
+        self.arrived: deque[_Message] = deque()
+        self.bytes_read = 0
+        """Only the network thread writes it."""
+        self.bytes_taken = 0
+        self.is_discarding = False
+        """Further messages are left to the next connection, on which the broker sends them again."""
+        self._in_sequence = 0
+        """Messages since the last jump in the packet ids. Some brokers do not number them consecutively."""
+        self._last_packet = 0
+        self.client.on_message = lambda _client, _data, message: self._add(_kept(message))
+
+    def _add(self, message: _Message) -> None:
+        if message.qos:
+            if message.packet != self._last_packet % 0xFFFF + 1:
+                if self._in_sequence >= _BACKLOG:
+                    self.is_discarding = True
+                self._in_sequence = 0
+            self._last_packet = message.packet
+        self._in_sequence += 1
+        self.bytes_read += message.size
+        if not self.is_discarding:
+            self.arrived.append(message)
+        self.notify()
+
+    def has_room(self) -> bool:
+        return self.is_discarding or self.bytes_read - self.bytes_taken < _ARRIVED_BYTES_MAX
+
+    def probe(self) -> int:
+        """Send a request without an effect, and return its packet id."""
+        return self.client.unsubscribe(NO_FILTER)[1] or 0
+
+    async def read_up_to(self, packet: int) -> None:
+        """Wait until the broker has handled a request, unless the messages before its answer exceed the memory's limit.
+
+        Mosquitto drops an answer while it withholds messages. The answer to any later request proves as much.
+        """
+        requests = [packet]
+        silent_seconds = 0.0
+        while silent_seconds < TIMEOUT_SECONDS:
+            bytes_read = self.bytes_read
+            with suppress(TimeoutError):
+                await self.wait(lambda: any(map(self.has_answered, requests)) or not self.has_room(), _PROBE_SECONDS)
+                return
+            silent_seconds = silent_seconds + _PROBE_SECONDS if self.bytes_read == bytes_read else 0
+            requests.append(self.probe())
+        raise TimeoutError(f"the broker has not answered within {TIMEOUT_SECONDS} s")
+
+
 class _Subscription:
     """Implements `Queue` and `Session`."""
 
-    def __init__(self, connection: MqttConnection, filters: Sequence[str]) -> None:
-        self._connection = connection
+    def __init__(self, broker: Broker, client_id: str, filters: Sequence[str]) -> None:
+        self._new_connection = partial(_Inflow, broker, client_id)
+        self._connection = self._new_connection()
         self.filters = filters
         self.is_resumed = False
         self._subscribed: dict[int, str] = {}
         """The filters by identifier, oldest first."""
         self._unanswered: dict[int, tuple[str, ...]] = {}
         """The filters of each request to subscribe or unsubscribe, by packet id."""
-        self._arrived: deque[_Message] = deque()
-        self._bytes_read = 0
-        """Only the network thread writes it."""
-        self._bytes_taken = 0
+        self._taken_since_silence = 0
         self._unacknowledged: deque[tuple[_Message, bool]] = deque()
         """Each message, and whether it is a copy for an overlapping filter."""
         self._has_acknowledged = False
-        self._is_closing = False
-        connection.client.on_message = lambda _client, _data, message: self._add(message)
 
     async def open(self) -> None:
         session = properties(PacketTypes.CONNECT, SessionExpiryInterval=_NEVER_EXPIRES, ReceiveMaximum=_WINDOW)
-        await self._connection.open(session, self._has_room)
+        await self._connection.open(session, self._connection.has_room)
         self.is_resumed = self._connection.is_resumed
 
     async def subscribe(self, filters: Sequence[str], obsolete: Sequence[str]) -> None:
@@ -181,17 +236,8 @@ class _Subscription:
             self._unanswered[connection.client.unsubscribe(list(obsolete))[1] or 0] = tuple(obsolete)
         self._subscribed = {_identifier(text): text for text in filters}
         for packet in self._unanswered:
-            await self._read_up_to(packet)
+            await connection.read_up_to(packet)
         await self._check_answers()
-
-    async def _read_up_to(self, packet: int, seconds: float = TIMEOUT_SECONDS) -> None:
-        """Wait for the answer to a request, unless the messages before it exceed the memory's limit."""
-        connection = self._connection
-        while not connection.has_answered(packet) and self._has_room():
-            await connection.wait(partial(self._has_news, packet, self._bytes_read), seconds)
-
-    def _has_news(self, packet: int, bytes_read: int) -> bool:
-        return self._connection.has_answered(packet) or self._bytes_read > bytes_read or not self._has_room()
 
     async def _check_answers(self) -> None:
         """Raise `ConnectionError` if the broker has refused a change of the filters."""
@@ -213,16 +259,6 @@ class _Subscription:
             marks = properties(PacketTypes.SUBSCRIBE, SubscriptionIdentifier=_identifier(text))
         return self._connection.client.subscribe(text, options=options, properties=marks)[1] or 0
 
-    def _add(self, message: MQTTMessage) -> None:
-        kept = _kept(message)
-        self._bytes_read += kept.size
-        if not self._is_closing:
-            self._arrived.append(kept)
-        self._connection.notify()
-
-    def _has_room(self) -> bool:
-        return self._is_closing or self._bytes_read - self._bytes_taken < _ARRIVED_BYTES_MAX
-
     def _is_copy(self, message: _Message) -> bool:
         """Whether the broker also sends this message for an older filter."""
         identifiers = message.identifiers
@@ -233,17 +269,24 @@ class _Subscription:
         return next(matching, identifiers[0]) not in identifiers
 
     def is_full(self) -> bool:
-        return len(self._arrived) + len(self._unacknowledged) >= _WINDOW or not self._has_room()
+        return len(self._connection.arrived) + len(self._unacknowledged) >= _WINDOW or not self._connection.has_room()
 
     async def receive(self) -> list[Record]:
+        connection = self._connection
         with suppress(TimeoutError):
-            await self._connection.wait(lambda: self._arrived, _RECEIVE_SECONDS)
-        if self._connection.failure:
-            raise ConnectionError(self._connection.failure)  # what has arrived can no longer be acknowledged
+            await connection.wait(lambda: connection.arrived or connection.is_discarding, _RECEIVE_SECONDS)
+        if connection.failure:
+            raise ConnectionError(connection.failure)  # what has arrived can no longer be acknowledged
         await self._check_answers()
-        messages = [self._arrived.popleft() for _ in range(min(_BATCH, len(self._arrived)))]
-        self._bytes_taken += sum(message.size for message in messages)
-        self._connection.resume_reading()
+        if not connection.arrived:
+            if connection.is_discarding or self._taken_since_silence >= _BACKLOG:
+                await self._replace_connection()
+            self._taken_since_silence = 0
+            return []
+        messages = [connection.arrived.popleft() for _ in range(min(_BATCH, len(connection.arrived)))]
+        self._taken_since_silence += len(messages)
+        connection.bytes_taken += sum(message.size for message in messages)
+        connection.resume_reading()
         marked = [(message, self._is_copy(message)) for message in messages]
         self._unacknowledged += marked
         await self.acknowledge(0)
@@ -261,20 +304,31 @@ class _Subscription:
     async def lag(self) -> None:
         return None
 
-    async def close(self) -> None:
-        self._is_closing = True
-        self._connection.resume_reading()
+    async def _replace_connection(self) -> None:
+        """The new one takes the session over. Without any, mosquitto would count the backlog as a full queue."""
+        await self._finish_connection()
+        old = self._connection
+        self._connection = self._new_connection()
+        self._unanswered.clear()
+        self._unacknowledged.clear()
+        self._has_acknowledged = False
         try:
-            if self._has_acknowledged and not self._connection.failure:
-                await self._confirm_acknowledgements()
+            await self.open()
+        finally:
+            await old.close()
+        if not self.is_resumed:
+            raise ConnectionError("the broker has lost the session")
+
+    async def close(self) -> None:
+        try:
+            await self._finish_connection()
         finally:
             await self._connection.close()
 
-    async def _confirm_acknowledgements(self) -> None:
+    async def _finish_connection(self) -> None:
         """Make a round trip, because closing a socket with unread data makes the broker discard its own unread data."""
-        client = self._connection.client
-        try:
-            await self._read_up_to(client.unsubscribe(NO_FILTER)[1] or 0, _DROPPED_ANSWER_SECONDS)
-        except TimeoutError:
-            # Mosquitto drops an answer while too many packets wait for the client. By now those have been read.
-            await self._read_up_to(client.unsubscribe(NO_FILTER)[1] or 0)
+        connection = self._connection
+        connection.is_discarding = True
+        connection.resume_reading()
+        if self._has_acknowledged and not connection.failure:
+            await connection.read_up_to(connection.probe())

@@ -162,8 +162,8 @@ async def test_a_burst_that_fills_the_window_raises_the_alert_without_a_pause(br
 
 
 MEMORY = 100_000
-WIDTH = 200
-"""The burst must fit the sockets' buffers. Mosquitto withholds what exceeds them by 1,000 packets."""
+WIDTH = 8_000
+"""The burst exceeds the sockets' buffers by more than the 1,000 packets after which mosquitto withholds messages."""
 
 
 @pytest.fixture
@@ -176,8 +176,7 @@ async def subscribe(broker, monkeypatch):
     opened = []
 
     async def subscribe():
-        connection = mqtt_connection.MqttConnection(mqtt_connection.Broker(broker.url, None), "shop")
-        opened.append(queue := _Subscription(connection, ["orders/+"]))
+        opened.append(queue := _Subscription(mqtt_connection.Broker(broker.url, None), "shop", ["orders/+"]))
         await queue.open()
         await queue.subscribe(["orders/+"], [])
         return queue
@@ -227,11 +226,38 @@ async def test_a_connection_that_is_idle_after_a_backlog_stays_open(broker, subs
     await publish_burst(broker, BURST, WIDTH)
     await until(queue.is_full)
     await take(queue, len(BURST))
+    assert await queue.receive() == []
     lines = []
     queue._connection.client.on_log = lambda _client, _data, _level, line: lines.append(line)
     await until(lambda: "Received PINGRESP" in lines or queue._connection.failure)
     await publish_burst(broker, [7])
     assert await take(queue, 1) == [7]
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+async def test_newer_messages_overtake_none_that_the_broker_has_withheld(broker, subscribe, is_restarted):
+    queue = await subscribe()
+    await publish_burst(broker, BURST, WIDTH)
+    if is_restarted:
+        await queue.close()
+        queue = await subscribe()
+    numbers = await take(queue, 1_000)
+    newer = range(BURST.stop, 2 * BURST.stop)
+    publishing = asyncio.create_task(publish_burst(broker, newer, WIDTH))
+    numbers += await take(queue, newer.stop - len(numbers))
+    await publishing
+    assert numbers == [*BURST, *newer]
+
+
+async def test_messages_that_trickle_in_keep_their_connection(broker, subscribe, monkeypatch):
+    monkeypatch.setattr(mqtt_source, "_BACKLOG", 3)
+    queue = await subscribe()
+    connection = queue._connection
+    for number in range(5):
+        await publish_burst(broker, [number])
+        assert await take(queue, 1) == [number]
+        assert await queue.receive() == []
+    assert queue._connection is connection
 
 
 async def test_a_backlog_beyond_the_memory_continues_on_the_next_connection(broker, subscribe):
