@@ -104,7 +104,8 @@ class Operations:
 
         Returns:
             201: `views.epoch_full` and ``warnings``: outside edits in workspaces that could not be saved first.
-                ``incomplete`` is true if there are any, and ``unsaved_agents`` lists the agents that they name.
+                ``incomplete`` is true if there are any, and ``unsaved_agents`` lists the agents that they name,
+                and all named agents of a participant that has not answered.
 
         Refusals:
             epoch-open: Another epoch is still open after 40 s. Without ``wait``: after the pause and 3 s.
@@ -120,7 +121,7 @@ class Operations:
         is_incomplete: bool
         if self._service.leads:
             driver = self._service.driver
-            warnings, unsaved_agents = await save_outside_edits(driver.hub)
+            warnings, unsaved_agents = await save_outside_edits(driver.hub, self._service.ledger)
             is_incomplete = bool(warnings)
             short = min(TURN_NS_MAX, self._service.ledger.policy.pause_ns + TURN_BEYOND_PAUSE_NS)
             patience = TURN_NS_MAX if wait or "patient" in request.query else short

@@ -15,6 +15,7 @@ from protocol.control.messages import Consult, Consulted
 from protocol.control.operator_requests import SaveOutsideEdits
 
 if TYPE_CHECKING:
+    from coordinator.ledger import Ledger
     from coordinator.runtime.participants.connections import ParticipantHub
 
 log = logging.getLogger("cleancut.coordinator")
@@ -24,23 +25,26 @@ _ATTEMPTS: Final = 3
 """A participant answers within eight seconds, and keeps what it has saved until then."""
 
 
-async def save_outside_edits(hub: ParticipantHub) -> tuple[list[str], list[str]]:
-    """Returns a warning for each participant that has failed, and the agents whose edits are known to be unsaved.
+async def save_outside_edits(hub: ParticipantHub, ledger: Ledger) -> tuple[list[str], list[str]]:
+    """Returns a warning for each participant that has failed, and the agents whose edits may be unsaved.
 
     It does not raise, since an epoch without those edits is still of use.
     """
     participants = hub.with_workspaces()
     answers = await asyncio.gather(*(_ask(hub, session) for session in participants))
     warnings = []
-    for link, (failure, _) in zip(participants.values(), answers, strict=True):
+    unsaved: list[str] = []
+    for link, (failure, agents) in zip(participants.values(), answers, strict=True):
         if failure:
             warnings.append(f"the epoch may lack files of {link.participant}: {failure}. Fix the cause and try again")
             log.warning("%a", warnings[-1])
-    return warnings, [agent for _, agents in answers for agent in agents]
+            record = ledger.state.participants.get(link.participant)
+            unsaved += agents or (record.agents if record else ())
+    return warnings, unsaved
 
 
 async def _ask(hub: ParticipantHub, session: int) -> tuple[str, list[str]]:
-    """Returns what has failed, if anything, and for which agents."""
+    """Returns what has failed, if anything, and for which agents. Without an answer it names none."""
 
     def request(number: int) -> Consult:
         return Consult(session=session, request=number, what=SaveOutsideEdits())

@@ -188,7 +188,7 @@ def _take_epoch(session: Session, name: AgentId, reason: str, seconds: float) ->
         for warning in items(taken, "warnings"):
             note(f"warning: {warning}")
         if name in items(taken, "unsaved_agents"):
-            problem = f"{name} was not moved, because its outside edits would stay behind"
+            problem = f"{name} was not moved, because its outside edits could stay behind"
             raise Failure(Exit.FAILED, problem, "fix the cause in the warning, and try again", code="unsaved-edits")
         number = field(taken, "epoch")
         if field(taken, "state") == "committed" and isinstance(number, int):

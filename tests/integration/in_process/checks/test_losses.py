@@ -260,6 +260,22 @@ async def test_unsaved_outside_edits_fail_commands(tmp_path, monkeypatch):
         assert await asyncio.to_thread(run_command, ["epoch", "trigger", f"--dir={tmp_path / 'data'}"]) == 0
 
 
+async def test_edits_count_as_unsaved_if_their_host_does_not_answer_in_time(tmp_path, monkeypatch):
+    class Coder(Stock, kind="coder"):
+        files = workspace(str(tmp_path / "projects/{name}"))
+
+    async with Participant(Coder("main"), folder=tmp_path / "data") as team:
+        await team.call("coder/main", Say("go"))
+        (tmp_path / "projects/main/notes.txt").write_text("edited")
+        disk_is_ready = asyncio.Event()
+        monkeypatch.setattr(WorkspaceService, "_save_outside_edits", lambda *_: disk_is_ready.wait())
+        monkeypatch.setattr("coordinator.runtime.participants.outside_edits._ANSWER_SECONDS", 0.1)
+        line = [sys.executable, "-m", "cleancut", "epoch", "trigger", "--json", "--dir", tmp_path / "data"]
+        result = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
+        disk_is_ready.set()
+    assert json.loads(result.stdout)["unsaved_agents"] == ["coder/main"]
+
+
 WELCOMED = []
 
 
