@@ -1,7 +1,8 @@
 """Stops a run whose next node a deploy has moved past another node.
 
-A checkpoint names only the nodes that are next. If an approval came after one of them and now comes before it, the run
-would continue without that approval. Nodes that were added or removed change no order.
+A checkpoint, or the record of an inner graph's node, names only the nodes that are next.
+If an approval came after one of them and now comes before it, the run would continue without that approval. Nodes that
+were added or removed change no order.
 """
 
 # ruff: noqa: ANN401 - any compiled graph

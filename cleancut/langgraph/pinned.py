@@ -108,6 +108,11 @@ def channels_of(config: Any) -> Any:
     return config[keys.CONF][keys.CONFIG_KEY_READ].args[1]
 
 
+def graph_of(loop: Any) -> Any:
+    """The compiled graph that a loop runs."""
+    return loop._migrate_checkpoint.__self__
+
+
 def pending_writes_of(config: Any) -> Any:
     """The mutable writes of the task that has this config."""
     return config[keys.CONF][keys.CONFIG_KEY_READ].args[3].writes

@@ -7,6 +7,7 @@ LangGraph numbers them in starting order, so after a crash one could get the rec
 
 from __future__ import annotations
 
+import json
 import weakref
 from contextvars import ContextVar
 from typing import Any, Final
@@ -16,13 +17,17 @@ from cleancut.adapters.pinned import own_config, own_configurable
 from cleancut.langgraph import pinned
 from cleancut.langgraph.inner_streams import tap_streams
 from cleancut.langgraph.message_ids import new_ids, restore_ids
+from cleancut.langgraph.node_order import Edge, forward_edges, require_same_order
 from cleancut.langgraph.pinned import keys, patch_configurable
 from cleancut.langgraph.running import Running
 from cleancut.langgraph.steps.caller import Caller
+from cleancut.langgraph.writes import check_targets, next_nodes
 
 INNER_GRAPH: Final = "__cleancut_graph"
 ENCLOSING_TASK: Final[ContextVar[Any]] = ContextVar("cleancut enclosing task", default=None)
 """The task of the node whose function is running."""
+_ORDER: Final = "order"
+"""The entry of a run's memo that has its graph's edges and first nodes."""
 
 
 def _settings_of(task: Any) -> tuple[object, dict[str, object]]:
@@ -44,6 +49,9 @@ class _InnerGraph:
     """One run of a graph inside a step."""
 
     def __init__(self, loop: Any) -> None:
+        self._graph = pinned.graph_of(loop)
+        self._edges: list[Edge] = []
+        """The order of its nodes when this run began."""
         self._loop = weakref.ref(loop)
         self._naming = Naming("graph")
         self._name: str | None = None
@@ -70,6 +78,8 @@ class _InnerGraph:
             given = Input(given.data, (loop.nodes, config_of_call(task.config)), context)
         saved = run.saved_messages()
         self._naming.memo = new_ids(task.writes, saved)
+        if edges := forward_edges(self._graph):
+            self._naming.memo[_ORDER] = json.dumps([edges, [*next_nodes(task.writes)]])
         name = await self._naming.name(
             main,
             sorted(loop.nodes),
@@ -84,9 +94,27 @@ class _InnerGraph:
             secret=run.may_encrypt,
         )
         restore_ids(task.writes, saved, self._naming.memo)
+        if _ORDER in self._naming.memo:
+            self._enter_as_recorded(task, loop.channels)
         if len(loop.tasks) == 1:
             self._name = name
         return name
+
+    def _enter_as_recorded(self, task: Any, channels: Any) -> None:
+        """Begin at the same nodes as the first run. After another first node, no later one would find its record."""
+        edges, first_nodes = json.loads(self._naming.memo[_ORDER])
+        self._edges = [*map(tuple, edges)]
+        routes = [write for write in task.writes if write[0].startswith("branch:to:")]
+        if routes and first_nodes:  # otherwise a router chooses them, in a step
+            for write in routes:
+                task.writes.remove(write)
+            task.writes.extend((f"branch:to:{node}", None) for node in first_nodes)
+            check_targets(task.writes, channels)
+            self.require_same_order(task)
+
+    def require_same_order(self, task: Any) -> None:
+        """Raise if a task's recorded writes lead to a node that a deploy has moved."""
+        require_same_order(self._edges, self._graph, next_nodes(task.writes))
 
 
 def prepare_inner_graph(loop: Any, run: Running) -> None:

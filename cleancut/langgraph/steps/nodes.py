@@ -184,6 +184,8 @@ class _Node:
             self._task.writes.extend(unpacked(run.serde, run.blobs, writes, blobs))
             self._parent_command = decode_value(self._caller.whole, command) if command else None
             check_targets(self._task.writes, self._channels)
+            if graph := self._conf.get(INNER_GRAPH):
+                graph.require_same_order(self._task)
         return self._restore(notes)
 
     def _restore(self, recorded: list[Any]) -> list[Any]:

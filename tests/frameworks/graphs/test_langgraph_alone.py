@@ -360,7 +360,8 @@ async def test_an_open_approval_whose_node_was_removed_fails_with_the_node_name(
         ("ask draft review pay", "moved past draft. That node would run twice"),
     ],
 )
-async def test_a_run_skips_and_repeats_no_node_that_a_deploy_has_moved(lg, tmp_path, order, mistake):
+@pytest.mark.parametrize("is_subgraph", [False, True])
+async def test_a_run_skips_and_repeats_no_node_that_a_deploy_has_moved(lg, tmp_path, order, mistake, is_subgraph):
     ran = []
 
     def hosts(order):
@@ -375,8 +376,12 @@ async def test_a_run_skips_and_repeats_no_node_that_a_deploy_has_moved(lg, tmp_p
 
         names = order.split()
         graph = lg.StateGraph(lg.MessagesState).add_sequence([*map(node, names)]).add_edge(lg.START, names[0])
+        if is_subgraph:
+            graph = lg.StateGraph(lg.MessagesState).add_node("refund", graph.compile()).add_edge(lg.START, "refund")
         return [lg.kind("desk", graph.compile())]
 
+    if is_subgraph and order.startswith("ask"):
+        mistake = "moved past ask. That node would be skipped"  # a subgraph is replayed from its first node
     original = "draft ask review pay"
     async with Participant(hosts=hosts(original), folder=tmp_path) as host:
         await host.ingest("desk/ann", "It is broken.", token="1")
