@@ -24,7 +24,7 @@ def note_origin(error: BaseException, origin: Origin) -> None:
     """Set an error's origin, unless it or one of its causes has one."""
     if isinstance(error, Rejected):
         return  # its attributes go to the caller
-    if not _origins_of(error):
+    if not origins_of(error):
         vars(error)[_NOTE] = origin
 
 
@@ -44,13 +44,14 @@ async def building_prompt(original: Callable[..., Awaitable[object]], *given: ob
         return await original(*given, **named)
 
 
-def _origins_of(error: BaseException) -> set[Origin]:
+def origins_of(error: BaseException) -> set[Origin]:
+    """The origins of an error and its causes."""
     return {vars(cause)[_NOTE] for cause in errors_in(error) if _NOTE in vars(cause)}
 
 
 def is_worth_retrying(error: BaseException) -> bool:
     """Whether a run has ended with an error of a prompt function, or with an outage of a service that it uses."""
-    origins = _origins_of(error)
+    origins = origins_of(error)
     if not origins or may_mean_no(error):
         return False
     return "prompt" in origins or failure_of(error, of_model=False).sort == "outage"
@@ -58,7 +59,7 @@ def is_worth_retrying(error: BaseException) -> bool:
 
 def may_mean_no(error: BaseException) -> bool:
     """Whether a hook has raised this error, and nothing shows that the hook has merely failed to decide."""
-    if "hook" not in _origins_of(error):
+    if "hook" not in origins_of(error):
         return False
     if any(isinstance(cause, SnapshotError) for cause in errors_in(error)):
         return False

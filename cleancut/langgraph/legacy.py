@@ -44,6 +44,8 @@ async def run_where_it_works(
     except _Blocks:
         place = "thread"
     except MisplacedHook:
+        if sync_nodes.plain_code_of(task) is PlainCode.WRAPPER:
+            raise  # it has no other place
         place = "loop"
     warn_once(
         f'node {task.name} needs hooks="{place}" in kind(). For a message of an earlier release it starts again '

@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from langgraph.prebuilt import ToolNode
 
+from cleancut.adapters.origins import origins_of
 from cleancut.langgraph import pinned
 from cleancut.langgraph.memory import Part
 from protocol.errors import describe
@@ -83,17 +84,21 @@ async def run(task: Any, part: Part, invoke: Callable[[], Awaitable[Any]], place
     except Exception as error:
         if not _would_work_on_loop(code, part, error):
             raise
+        remedy = 'Pass hooks="loop" to kind(), or make the hook async'
+        if code is PlainCode.WRAPPER:
+            remedy = "Make wrap_model_call or wrap_tool_call async, and await its handler"
         misplaced = MisplacedHook(
             f"node {task.name} needs the event loop's thread, but a hook that is not async runs in another. "
-            f'Pass hooks="loop" to kind(), or make the hook async. It has raised {describe(error)}'
+            f"{remedy}. It has raised {describe(error)}"
         )
         raise misplaced.with_traceback(error.__traceback__) from None
 
 
 def _would_work_on_loop(code: PlainCode | None, part: Part, error: Exception) -> bool:
-    # The loop is no remedy for a node that has called a model or a tool. The error may also be theirs.
-    if code is PlainCode.WRAPPER or part.parts:
-        return False
+    if origins_of(error):
+        return False  # a model or a tool has raised it
+    if part.parts and code is not PlainCode.WRAPPER:
+        return False  # on the loop, a plain hook cannot call a model or a tool
     return any(text in str(error) for text in _WRONG_THREAD)
 
 

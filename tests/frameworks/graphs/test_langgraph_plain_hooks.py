@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import after_agent, after_model, dynamic_prompt
+from langchain.agents.middleware import after_agent, after_model, dynamic_prompt, wrap_model_call, wrap_tool_call
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.tools import tool
 
@@ -130,6 +130,39 @@ async def test_a_message_without_a_caller_becomes_a_dead_letter_that_repeats_not
         assert (await host.client.task("order").wait(timeout=60)).state == "done"
         assert (await host.call(ANN, History()))[-1].text == ANSWER
     assert (shop.paid, len(shop.model.calls)) == (["ann"], 2)
+
+
+@pytest.mark.parametrize("decorator", [wrap_model_call, wrap_tool_call])
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_a_wrapper_that_needs_the_loop_names_a_remedy_that_works(shop, database, decorator, when):
+    def audit(request, handler):
+        if when == "after":
+            handler(request)
+        database.execute("select 1")
+
+    async with shop.host(decorator(audit), hooks="loop") as host:
+        with pytest.raises(Rejected, match="Make wrap_model_call or wrap_tool_call async"):
+            await host.call(ANN, Say("pay"), token="order", timeout=60)
+
+    async def audit(request, handler):
+        database.execute("select 1")
+        return await handler(request)
+
+    async with shop.host(decorator(audit)) as host:
+        assert await host.call(ANN, Say("pay"), token="order", timeout=60) == ANSWER
+    assert shop.paid == ["ann"]
+
+
+async def test_a_wrapper_is_not_blamed_for_the_error_of_its_model(database):
+    class Model(FakeListChatModel):
+        def _call(self, *_, **__):
+            database.execute("select 1")
+
+    graph = create_agent(Model(responses=[]), middleware=[wrap_model_call(lambda request, handler: handler(request))])
+    async with Cluster(hosts=[kind("desk", graph, rejects=(sqlite3.Error,))]) as team:
+        with pytest.raises(Rejected, match="in that same thread") as rejection:
+            await team.call(ANN, Say("hi"), timeout=60)
+    assert "async" not in str(rejection.value)
 
 
 async def test_the_loop_is_no_remedy_for_a_hook_that_calls_a_tool():
