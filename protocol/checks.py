@@ -291,7 +291,7 @@ DROPPED_STEP: Final = Check(
     "dropped-step",
     Action.FAILS_TURN,
     finds="A step, call or question is [never awaited](steps.md#a-missing-await), or a workflow's wait or start.",
-    remedy="Add `await`. To discard it, call its `close()`.",
+    remedy="Add `await`, or use `ctx.blocking` in a plain function. To discard it, call its `close()`.",
 )
 STANDING_SIDE_EFFECT: Final = Check(
     "standing-side-effect",

@@ -15,7 +15,7 @@ from langchain.agents.middleware import after_agent, after_model, dynamic_prompt
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.tools import tool
 
-from cleancut import History, Participant, Rejected, Say, current
+from cleancut import CallFailed, History, Participant, Rejected, Say, current
 from cleancut.langgraph import GetState, kind
 from cleancut.langgraph.agent import Begun
 from cleancut.testing import Cluster, StandInModel
@@ -163,6 +163,18 @@ async def test_a_wrapper_is_not_blamed_for_the_error_of_its_model(database):
         with pytest.raises(Rejected, match="in that same thread") as rejection:
             await team.call(ANN, Say("hi"), timeout=60)
     assert "async" not in str(rejection.value)
+
+
+@pytest.mark.usefixtures("shop")
+async def test_a_plain_tool_that_drops_a_step_is_told_to_use_the_blocking_context(tmp_path):
+    @tool
+    def pay() -> None:
+        """Pay the invoice."""
+        current().step(print, "paid")
+
+    async with Participant(hosts=[kind("desk", create_agent("openai:any", [pay]))], folder=tmp_path) as host:
+        with pytest.raises(CallFailed, match=r"never awaited.*`ctx\.blocking`"):
+            await host.call(ANN, Say("pay"), timeout=60)
 
 
 async def test_the_loop_is_no_remedy_for_a_hook_that_calls_a_tool():

@@ -42,7 +42,8 @@ class Unawaited(msgspec.Struct):
         kind = context.self_id.partition("/")[0]
         subject = "workflow" if context.is_workflow else "kind"
         mistake = (
-            f"{subject} {kind}: {describe_operation(self.operation)} was never awaited, so it has not run. Add `await`"
+            f"{subject} {kind}: {describe_operation(self.operation)} was never awaited, so it has not run. "
+            "Add `await`. In a plain function, such as a tool, use `ctx.blocking` instead"
         )
         if context.waives(checks.DROPPED_STEP, mistake):
             return
