@@ -340,7 +340,7 @@ class Rollbacks:
             self.waiting += self._recovery_workers.describe()
             self.unhosted = self.waiting
             return
-        if not self._settle_hosts(placement, frozenset(record.id for record in live)):
+        if not self._settle_hosts(restored, placement, frozenset(record.id for record in live)):
             return
 
         # Step 3: the proposal.
@@ -422,7 +422,7 @@ class Rollbacks:
             self._waiting_since(name, now)
         return placement, dropped
 
-    def _settle_hosts(self, placement: Placement, present: frozenset[str]) -> bool:
+    def _settle_hosts(self, restored: _Restored, placement: Placement, present: frozenset[str]) -> bool:
         """Propose the adoptions and requested moves that the ledger lacks. Return whether it has them all."""
         ledger = self._ledger
         adopted = ledger.state.adoptions
@@ -430,6 +430,11 @@ class Rollbacks:
         absent = sorted(name for name in moves.values() if name not in present)
         if absent:
             self._refuse_request("not-placed", f"{absent[0]} is no longer a live participant")
+            return False
+        # An abandoned restore may have placed agents that have ended since its epoch. They would start from scratch.
+        wanted = {*restored.agents, *restored.new, *moves}
+        if ended := {agent: to for agent, to in adopted.items() if agent not in wanted}:
+            self._adopt(_by_target(ended), move=True, cancel=True)
             return False
         moves = {
             agent: to for agent, to in moves.items() if (adopted.get(agent) or ledger.participants.host_of(agent)) != to
@@ -617,14 +622,16 @@ class Rollbacks:
         self.waiting = f"no host for {agents}"
         self._refuse_request("not-placed", f"no live participant hosts, or can take, {agents}")
 
-    def _adopt(self, adoptions: Mapping[str, tuple[str, ...]], *, move: bool) -> None:
+    def _adopt(self, adoptions: Mapping[str, tuple[str, ...]], *, move: bool, cancel: bool = False) -> None:
         context = self._context
         if any(context.proposals.busy("adopt", name) for name in self._ledger.state.participants):
             return  # Wait for the results: else the same agents would be placed once more, and unevenly.
         for name, agents in adoptions.items():
             part = agents[: agents_that_fit(agents, _BATCH_BYTES)]
             session = self._ledger.state.participants[name].session
-            context.propose(("adopt", name), AdoptCommand(session=session, agents=part, move=move))
+            context.propose(
+                ("adopt", name), AdoptCommand(session=session, agents=part, move=move, cancel=cancel or UNSET)
+            )
 
     def _propose(
         self,

@@ -31,13 +31,16 @@ class Adoptions:
         self._hosts = hosts
 
     def plan(self, record: ParticipantRecord, command: AdoptCommand) -> Result:
-        """Record that a live participant takes these agents with the next rollback."""
+        """Record that a live participant takes these agents with the next rollback, or no longer does."""
         for agent in command.agents:
             host = self._hosts.get(agent)
             if host is not None and host != record.id and not command.move:
                 return no("agent-taken", f"{agent} is hosted by {host}", agent=agent, host=host)
         for agent in command.agents:
-            self._state.adoptions[agent] = record.id
+            if command.cancel:
+                self._state.adoptions.pop(agent, None)
+            else:
+                self._state.adoptions[agent] = record.id
         self._state.membership += 1
         return yes(participant=record.id, agents=len(command.agents))
 

@@ -505,6 +505,8 @@ class AdoptCommand(CommandBase, frozen=True, kw_only=True, tag="adopt"):
     agents: Annotated[tuple[AgentName, ...], msgspec.Meta(min_length=1)]
     move: bool = False
     """Take them from live hosts, too."""
+    cancel: bool | msgspec.UnsetType = msgspec.UNSET
+    """Withdraw their adoptions instead."""
 
 
 class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
@@ -865,6 +867,8 @@ def version_of(command: Command) -> int:
     if isinstance(command, StartCommand) and command.purpose is not msgspec.UNSET:
         return CODES
     if isinstance(command, RollbackFailedCommand) and command.damage:
+        return CODES
+    if isinstance(command, AdoptCommand) and command.cancel:
         return CODES
     if isinstance(command, RollbackCommand) and command.through:
         return CODES

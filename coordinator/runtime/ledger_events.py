@@ -193,6 +193,8 @@ class LedgerEvents:
             case CommitCommand():
                 if result.get("outcome") == "committed":
                     yield "epoch-committed", self._committed(command)
+            case AdoptCommand(cancel=True):
+                pass
             case AdoptCommand() | BeginCommand():
                 yield "agents-adopted", {"participant": result.get("participant"), "agents": list(command.agents)}
             case RollbackCommand():

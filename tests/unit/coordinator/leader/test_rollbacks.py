@@ -1170,6 +1170,30 @@ def test_move_to_a_lost_participant_is_refused_and_recovery_proceeds():
     assert world.ledger.participants.host_of("worker/b") in ("a", "c")
 
 
+@pytest.mark.parametrize(("epoch", "agents"), [(None, ("worker/b",)), (1, ("worker/a", "worker/b"))])
+def test_an_abandoned_restore_brings_an_ended_agent_back_only_with_an_epoch_that_has_it(epoch, agents):
+    world = World(policy=RECOVERING)
+    world.elect(world.coordinators[0])
+    world.add("a", "b", kinds=("worker",))
+    world.run(until=world.ready)
+    commit(world, 1)
+    a = world.participants["a"]
+    a.send(Leave(session=a.session))
+    world.run(until=lambda: world.state_of(2) == "committed")
+
+    abandoned = world.restore(1)
+    world.run(until=lambda: any('"kind":"adopt"' in entry for entry in world.log))
+    world.elect(world.coordinators[1])
+    world.run(3)
+    assert world.answers[abandoned]["code"] == "unknown-outcome"
+    assert world.ledger.state.adoptions == {"worker/a": "b"}
+
+    world.restore(epoch)
+    world.run(until=recovered(world, 2))
+    assert world.participants["b"].placed == agents
+    assert world.replicas_agree()
+
+
 def given_away(policy=RECOVERING):
     """b hosts the agent of a now."""
     world = World(policy=policy)
