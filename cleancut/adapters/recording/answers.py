@@ -137,6 +137,11 @@ def is_truncated(content_type: str, body: bytes) -> bool:
     return not read(content_type, body).whole and reported_error(content_type, body) is None
 
 
+def is_readable(content_type: str, body: bytes) -> bool:
+    """Whether a stream has any event that can be parsed."""
+    return any(isinstance(event, dict) and event is not _UNREADABLE for event in events(content_type, body) or ())
+
+
 def finish_reasons(content_type: str, body: bytes) -> list[str]:
     """The reasons that a response gives for its end."""
     return _texts_named(_FINISH_REASONS, events(content_type, body) or [])

@@ -12,8 +12,9 @@ from __future__ import annotations
 import functools
 import importlib
 import sys
+import zlib
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, closing, contextmanager
+from contextlib import aclosing, closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from importlib.util import find_spec
@@ -28,6 +29,7 @@ _TRUNCATED: Final = (
     "The model's stream ended before the answer was complete. If this server never marks the end of its streams, "
     "pass stream=False to the adapter."
 )
+_GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
 
 
 class ResponseError(Exception):
@@ -38,6 +40,7 @@ class ResponseError(Exception):
 class _Response:
     content_type: str
     must_be_complete: bool = False
+    is_encoded: bool = False
     body: bytearray = field(default_factory=bytearray)
 
 
@@ -169,10 +172,19 @@ def _unchecked_stream(response: Any) -> _Response | None:
     """Return a buffer for a response of aiohttp or urllib3, if it is a model's stream."""
     if _RESPONSES.get() is None or response.status != 200:
         return None
-    if "content-encoding" in response.headers:
-        return None  # these libraries may pass the body on without decompressing it
     content_type = response.headers.get("content-type", "")
-    return _Response(content_type) if answers.STREAMS.search(content_type) else None
+    is_encoded = "content-encoding" in response.headers
+    return _Response(content_type, is_encoded=is_encoded) if answers.STREAMS.search(content_type) else None
+
+
+def _is_truncated(watched: _Response) -> bool:
+    body = bytes(watched.body)
+    if watched.is_encoded:  # a client may decompress the body itself, and then gets it as it was sent
+        with suppress(zlib.error):
+            body = zlib.decompressobj(_GZIP_OR_ZLIB).decompress(body)
+        if body and not answers.is_readable(watched.content_type, body):
+            return False
+    return answers.is_truncated(watched.content_type, body)
 
 
 class _CheckedContent:
@@ -187,7 +199,7 @@ class _CheckedContent:
         return getattr(self._content, name)
 
     def _check_end(self) -> None:
-        if answers.is_truncated(self._watched.content_type, bytes(self._watched.body)):
+        if _is_truncated(self._watched):
             raise self._error(_TRUNCATED)
 
     async def _checked(self, chunks: Any) -> AsyncIterator[bytes]:
@@ -236,7 +248,7 @@ def _patch_urllib3() -> None:
         for chunk in chunks:
             watched.body += chunk
             yield chunk
-        if answers.is_truncated(watched.content_type, bytes(watched.body)):
+        if _is_truncated(watched):
             raise urllib3.exceptions.ProtocolError(_TRUNCATED)
 
     def stream(original: Any, response: Any, *arguments: Any, **keywords: Any) -> Any:

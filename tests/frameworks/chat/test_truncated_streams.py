@@ -1,6 +1,8 @@
 """A model's stream that ends early is an error with aiohttp and urllib3, as it is with httpx."""
 
 import asyncio
+import zlib
+from compression import zstd
 
 import aiohttp
 import pytest
@@ -16,8 +18,11 @@ END = b'data: {"candidates": [{"finishReason": "STOP"}]}\n\n'
 async def read(url, body, how):
     if how == "urllib3":
         return (await asyncio.to_thread(requests.post, url, data=body, proxies={"http": ""}, timeout=60)).content
-    async with aiohttp.ClientSession() as session, session.post(url, data=body) as response:
-        content = response.content
+    async with aiohttp.ClientSession() as session, session.post(url, data=body, auto_decompress=how != "raw") as answer:
+        content = answer.content
+        if how == "raw":
+            received = b"".join([chunk async for chunk in content.iter_any()])
+            return zlib.decompress(received, zlib.MAX_WBITS | 32) if "content-encoding" in answer.headers else received
         if how == "readline":
             return b"".join([await content.readline() for _ in range(5)])
         chunks = {"lines": content, "iter_any": content.iter_any(), "iter_chunked": content.iter_chunked(9)}[how]
@@ -25,10 +30,13 @@ async def read(url, body, how):
 
 
 @pytest.mark.usefixtures("replaced_functions")
-@pytest.mark.parametrize("how", ["urllib3", "readline", "lines", "iter_any", "iter_chunked"])
-async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how):
+@pytest.mark.parametrize("how", ["urllib3", "readline", "lines", "iter_any", "iter_chunked", "raw"])
+@pytest.mark.parametrize("coding", ["identity", "gzip", "deflate"])
+async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how, coding):
     async def echo(request):
-        return web.Response(body=await request.read(), content_type="text/event-stream")
+        response = web.Response(body=await request.read(), content_type="text/event-stream")
+        response.enable_compression(web.ContentCoding(coding))
+        return response
 
     async with test_utils.RawTestServer(echo) as server:
         url = str(server.make_url("/"))
@@ -39,3 +47,16 @@ async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how
             ):
                 await read(url, PART, how)
         assert await read(url, PART, how) == PART
+
+
+@pytest.mark.usefixtures("replaced_functions")
+async def test_a_whole_stream_that_only_its_client_can_decompress_passes():
+    packed = zstd.compress(100 * PART + END)
+
+    async def answer(_request):
+        return web.Response(body=packed, content_type="text/event-stream", headers={"content-encoding": "zstd"})
+
+    async with test_utils.RawTestServer(answer) as server, aiohttp.ClientSession(auto_decompress=False) as session:
+        with complete_streams(raise_ignored_errors=True):
+            response = await session.get(server.make_url("/"))
+            assert b"".join([chunk async for chunk in response.content.iter_any()]) == packed
