@@ -352,7 +352,7 @@ class Api:
         out.gauges("participants", "Participants by state.", "state", by_state)
         add_health_metrics(out, status)
         add_alert_metrics(out, status.get("alerts"))
-        out.gauge("control_connections", "Open control connections.", driver.hub.open_count)
+        out.gauge("control_connections_open", "Open control connections.", driver.hub.open_count)
         out.counters("control_connections_total", "Control connections and what ended them.", "what", driver.hub.counts)
         out.counters("requests_refused_total", "Requests refused, by cause.", "cause", service.access.refused)
         out.counters("inputs_total", "Outside input over the API, by outcome.", "what", driver.hub.ingests.counts)

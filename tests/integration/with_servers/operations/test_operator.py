@@ -8,6 +8,7 @@ import signal
 from typing import Any
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from cleancut import Agent, handler
 from participant import Happened, StepUndecided
@@ -153,6 +154,8 @@ async def test_a_step_in_doubt_is_seen_settled_once_and_its_agent_continues(tmp_
         assert "cleancut_agents_waiting 1" in metrics
         names = [line.split()[0] for line in metrics.splitlines() if not line.startswith("#")]
         assert len(names) == len(set(names)), "Prometheus refuses an answer that has a metric twice"
+        families = [family.name for family in text_string_to_metric_families(metrics)]
+        assert len(families) == len(set(families)), "OpenMetrics names a counter's family without its `_total`"
         _, found = await world.call("GET", "/v1/doctor")
         (check,) = [check_result for check_result in found["checks"] if check_result["name"] == "decisions"]
         assert check["ok"] is False
