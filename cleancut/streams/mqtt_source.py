@@ -164,6 +164,9 @@ class _Inflow(MqttConnection):
         self.bytes_taken = 0
         self.is_discarding = False
         """Further messages are left to the next connection, on which the broker sends them again."""
+        self.handed_on: list[_Message] = []
+        """Those of them with QoS 0, which the broker does not send again."""
+        self._bytes_handed_on = 0
         self._in_sequence = 0
         """Messages since the last jump in the packet ids. Some brokers do not number them consecutively."""
         self._last_packet = 0
@@ -180,7 +183,15 @@ class _Inflow(MqttConnection):
         self.bytes_read += message.size
         if not self.is_discarding:
             self.arrived.append(message)
+        elif not message.qos and self._bytes_handed_on < _ARRIVED_BYTES_MAX:
+            self._bytes_handed_on += message.size
+            self.handed_on.append(message)
         self.notify()
+
+    def take_over(self, closed: _Inflow) -> None:
+        """Put what a closed connection has handed on ahead of this one's messages."""
+        self.arrived.extendleft(reversed(closed.handed_on))
+        self.bytes_taken -= closed._bytes_handed_on
 
     def has_room(self) -> bool:
         return self.is_discarding or self.bytes_read - self.bytes_taken < _ARRIVED_BYTES_MAX
@@ -284,7 +295,7 @@ class _Subscription:
             self._taken_since_silence = 0
             return []
         messages = [connection.arrived.popleft() for _ in range(min(_BATCH, len(connection.arrived)))]
-        self._taken_since_silence += len(messages)
+        self._taken_since_silence += sum(message.qos > 0 for message in messages)
         connection.bytes_taken += sum(message.size for message in messages)
         connection.resume_reading()
         marked = [(message, self._is_copy(message)) for message in messages]
@@ -316,6 +327,7 @@ class _Subscription:
             await self.open()
         finally:
             await old.close()
+        self._connection.take_over(old)
         if not self.is_resumed:
             raise ConnectionError("the broker has lost the session")
 

@@ -131,8 +131,8 @@ def test_a_source_must_recognize_repeated_messages_or_accept_them():
     assert source(allow_repeats=True).token_of(of_sink) == "t1"
 
 
-async def publish_burst(broker, numbers, width=0):
-    messages = [("orders/ann", str(number).ljust(width), 1) for number in numbers]
+async def publish_burst(broker, numbers, width=0, qos=1):
+    messages = [("orders/ann", str(number).ljust(width), qos) for number in numbers]
     await asyncio.to_thread(multiple, messages, "127.0.0.1", broker.port)
 
 
@@ -258,6 +258,26 @@ async def test_messages_that_trickle_in_keep_their_connection(broker, subscribe,
         assert await take(queue, 1) == [number]
         assert await queue.receive() == []
     assert queue._connection is connection
+
+
+async def test_a_burst_without_acknowledgements_keeps_its_connection(broker, subscribe, monkeypatch):
+    monkeypatch.setattr(mqtt_source, "_BACKLOG", 3)
+    queue = await subscribe()
+    connection = queue._connection
+    await publish_burst(broker, range(5), qos=0)
+    assert await take(queue, 5) == [*range(5)]
+    assert await queue.receive() == []
+    assert queue._connection is connection
+
+
+async def test_messages_without_acknowledgements_outlast_their_connection(broker, subscribe):
+    queue = await subscribe()
+    connection = queue._connection
+    connection.is_discarding = True
+    await publish_burst(broker, range(3), qos=0)
+    await until(lambda: len(connection.handed_on) == 3)
+    assert await take(queue, 3) == [0, 1, 2]
+    assert queue._connection is not connection
 
 
 async def test_a_backlog_beyond_the_memory_continues_on_the_next_connection(broker, subscribe):
