@@ -82,7 +82,7 @@ NAMED = [
         ("reference/failures.md", f"| {cause.isolate_after} | {cause.poison_after} |")
         for cause in (CRASHED, UNKNOWN, KILLED)
     ),
-    ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB are held"),
+    ("reference/input.md", f"When {(limits.UNROUTED_BYTES_MAX + 2 * limits.IN_FLIGHT_BYTES_MAX) // MIB} MiB wait"),
     ("reference/steps.md", f"More than {limits.PAUSES_RECORDED_MAX} timers"),
     ("reference/steps.md", f"has {limits.REPLAY_TIMEOUT_SECONDS:g} s to ask"),
 ]
