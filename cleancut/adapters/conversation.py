@@ -55,6 +55,7 @@ from cleancut.adapters.earlier_calls import (
     finished_calls,
 )
 from cleancut.adapters.following import LineDetails, RunningExchange
+from cleancut.adapters.half_done import leave_in_doubt
 from cleancut.adapters.late_results import TOOL_RUNS, ToolRun, collect
 from cleancut.adapters.messages import Attachment, DeleteChat, History, Line, Say
 from cleancut.adapters.origins import may_mean_no
@@ -308,6 +309,8 @@ class _Exchange:
     async def stop(self) -> None:
         """The user has cancelled the message."""
         await collect(self._ctx, self.tool_runs or [])
+        for name in cast("HandlerRun", _turn_context(self._ctx).run).cancelling.half_done:
+            await leave_in_doubt(name)
         await self._close(self.transcript, stopped=True)
         await self._ctx.commit()
 

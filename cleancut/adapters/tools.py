@@ -23,6 +23,7 @@ from typing import Any, Final, Literal, TypeAlias, cast, get_args
 import msgspec
 
 from cleancut.adapters.earlier_calls import EARLIER_CALLS
+from cleancut.adapters.half_done import half_done_step, leave_in_doubt, leave_in_doubt_blocking
 from cleancut.adapters.identity.scope import current_scope
 from cleancut.adapters.late_results import OPEN_CALL, TOOL_RUNS, tracked
 from cleancut.adapters.limits import tool_limit
@@ -35,7 +36,7 @@ from cleancut.adapters.tool_errors import HANDLED_ERRORS, FailedCommand, allows_
 from cleancut.adapters.tool_spec import ToolSpec, tool_spec_of
 from cleancut.adapters.turns import Work, awaited, in_turn, setting
 from cleancut.adapters.values import stay_awake
-from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, current
+from participant import CallFailed, CallTimeout, Codec, NotDone, Rejected, StepFailed, current
 from participant.agents.calls.errors import repairable
 from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.demand import Limited, limit_of
@@ -254,14 +255,24 @@ class _Call(Work):
         with setting(_RULES, self._rules), setting(HANDLED_ERRORS, self._handled_errors), self._stretch.entered():
             record_blocking(self._stretch.first_step())
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
-                returned.set_result(super().blocking())
+                try:
+                    returned.set_result(super().blocking())
+                except Rejected, StepFailed:
+                    if name := half_done_step():
+                        leave_in_doubt_blocking(name)
+                    raise
             return returned.result()
 
     async def awaiting(self, *_: object) -> Any:
         with setting(_RULES, self._rules), setting(HANDLED_ERRORS, self._handled_errors), self._stretch.entered():
             await record(self._stretch.first_step())
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
-                returned.set_result(await super().awaiting())
+                try:
+                    returned.set_result(await super().awaiting())
+                except Rejected, StepFailed:  # both say that nothing has happened
+                    if name := half_done_step():
+                        await leave_in_doubt(name)
+                    raise
             return returned.result()
 
     @contextmanager

@@ -32,3 +32,10 @@ async def hosting(rig, kind, attempts=None):
     hooks = [attempts] if attempts else []
     async with Participant(hosts=[kind], folder=rig.folder / "data", hooks=hooks) as host:
         yield host
+
+
+async def alerts_of(host):
+    """Read the ledger now, as the heartbeats do some seconds later."""
+    watch = host._effect_ledger().doubts
+    await watch._read()
+    return watch.alerts()

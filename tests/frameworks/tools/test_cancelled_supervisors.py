@@ -7,7 +7,7 @@ import pytest
 from cleancut import CallCancelled
 from tests.frameworks.operator_views import command
 from tests.frameworks.programs.supervisor_programs import ANN, Office, agent_of, kind_of, script
-from tests.frameworks.supervising import each_framework, hosting
+from tests.frameworks.supervising import alerts_of, each_framework, hosting
 from tests.support.waiting import until
 
 
@@ -21,13 +21,6 @@ async def cancel_when(host, condition):
 
 async def listed(rig, option=""):
     return str(await command(rig, f"steps list {option}"))
-
-
-async def alerts_of(host):
-    """Read the ledger now, as the heartbeats do some seconds later."""
-    watch = host._effect_ledger().doubts
-    await watch._read()
-    return watch.alerts()
 
 
 @each_framework

@@ -5,12 +5,13 @@ from dataclasses import dataclass
 
 import pytest
 
-from cleancut import Agent, CallCancelled, Context, Participant, current, handler, once, value
+from cleancut import Agent, CallCancelled, Context, Participant, Rejected, current, handler, once, value
 from cleancut.adapters import History
+from participant.effects.entries import plain_name
 from participant.runtime.execution.replay import cancellation
 from tests.frameworks.operator_views import command
 from tests.frameworks.programs.supervisor_programs import ANN, agent_of, kind_of
-from tests.frameworks.supervising import each_framework
+from tests.frameworks.supervising import alerts_of, each_framework
 from tests.support.waiting import until
 
 
@@ -40,6 +41,9 @@ class World:
 
 
 WORLD = World()
+UNBOOKABLE = 13
+LOST = 99
+"""The bank pays this amount, and its answer is lost."""
 
 
 @pytest.fixture
@@ -54,6 +58,8 @@ class Account(Agent, kind="account"):
     @handler
     async def on_add(self, ctx: Context, add: Add) -> int:
         await WORLD.passes(ctx.self_id)
+        if add.cents == UNBOOKABLE:
+            raise Rejected("no such ticket")
         self.cents += add.cents
         return self.cents
 
@@ -65,6 +71,9 @@ class Account(Agent, kind="account"):
 async def send_money(cents: int) -> None:
     await WORLD.passes("bank")
     WORLD.paid.append(cents)
+    if cents == LOST:
+        WORLD.reached.add("lost")
+        raise ConnectionError
 
 
 pay = once(send_money)
@@ -90,6 +99,35 @@ def refund_in_thread(cents: int) -> str:
     current().blocking.step(send_money, cents)
     current().blocking.call("account/books", Add(cents))
     return "refunded"
+
+
+async def refund_by_key(cents: int) -> str:
+    """Pay with an idempotency key, and book that."""
+    await current().step(send_with_key, cents, idempotent=True)
+    await current().call("account/books", Add(cents))
+    return "refunded"
+
+
+async def send_with_key(cents: int, *, token: str) -> None:
+    await send_money(cents)
+
+
+async def refund_or_take_back(cents: int) -> str:
+    """Pay, and take the money back if it cannot be booked."""
+    await pay(cents)
+    try:
+        await current().call("account/books", Add(cents))
+    except Rejected:
+        await pay(-cents)
+        current().write_off()
+        raise
+    return "refunded"
+
+
+async def only_book(cents: int) -> str:
+    """Book without paying."""
+    await current().call("account/books", Add(cents))
+    return "booked"
 
 
 async def refund_thrice(cents: int) -> str:
@@ -123,11 +161,8 @@ def script(call):
 
 def host_of(rig, framework, **options):
     rig.model.script = script
-    desk = kind_of(
-        framework,
-        agent_of(framework, [refund, refund_in_thread, refund_thrice, book_thrice, refund_and_ask]),
-        **options,
-    )
+    tools = [refund, refund_in_thread, refund_by_key, refund_or_take_back, refund_thrice, refund_and_ask]
+    desk = kind_of(framework, agent_of(framework, [*tools, book_thrice, only_book]), **options)
     return Participant(hosts=[desk, Account], folder=rig.folder / "data")
 
 
@@ -149,7 +184,8 @@ async def ends_cancelled(call):
 
 
 async def in_doubt(rig):
-    return str(await command(rig, "steps list --in-doubt"))
+    listed = await command(rig, "steps list --in-doubt")
+    return sorted(plain_name(step["name"]) for step in listed["effects"])
 
 
 @pytest.mark.thorough(
@@ -170,7 +206,7 @@ async def test_a_tool_that_has_paid_books_it(rig, world, framework, place, how, 
         world.go.set()
         await ends_cancelled(call)
         assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)
-        assert "refund" not in await in_doubt(rig)
+        assert await in_doubt(rig) == []
         assert "refunded" in str(await host.call(ANN, History()))
         assert len(rig.model.calls) == 1
 
@@ -221,6 +257,47 @@ async def test_a_tool_that_has_paid_and_hangs_is_stopped_in_the_end_and_in_doubt
         await ends_cancelled(await stop_at(host, world, "account/books", "refund 30"))
         assert await host.call(ANN, "thanks") == "done"
         assert "tool refund" in await in_doubt(rig)
+
+
+@each_framework
+@pytest.mark.parametrize("tool", ["refund_thrice", "refund_and_ask"])
+async def test_the_rest_of_a_repeatable_tool_that_is_stopped_halfway_is_in_doubt(rig, world, framework, tool):
+    async with host_of(rig, framework, cut_off="repeat") as host:
+        call = await stop_at(host, world, "bank", f"{tool} 30")
+        world.go.set()
+        await ends_cancelled(call)
+        assert await host.call(ANN, "thanks") == "done"
+        assert await in_doubt(rig) == [f"rest of tool {tool}"]
+        assert len(await alerts_of(host)) == 1
+
+
+async def test_the_rest_of_a_tool_is_in_doubt_beside_its_payment(rig, world):
+    """Settling the payment alone would end the alert, with nothing booked."""
+    async with host_of(rig, "pydantic_ai", cut_off="repeat") as host:
+        await ends_cancelled(await stop_at(host, world, "lost", f"refund_by_key {LOST}"))
+        assert await in_doubt(rig) == ["rest of tool refund_by_key", "send_with_key"]
+
+
+@pytest.mark.parametrize(
+    ("framework", "cut_off", "tool", "is_in_doubt"),
+    [
+        ("langgraph", None, "refund", True),
+        ("pydantic_ai", "repeat", "refund", True),
+        ("openai_agents", "repeat", "refund_in_thread", True),
+        ("pydantic_ai", "repeat", "refund_or_take_back", False),
+        ("pydantic_ai", None, "only_book", False),
+    ],
+)
+async def test_a_rejection_leaves_a_tool_in_doubt_if_its_payment_stands(
+    rig, world, framework, cut_off, tool, is_in_doubt
+):
+    async with host_of(rig, framework, cut_off=cut_off) as host:
+        with pytest.raises(Rejected, match="no such ticket"):
+            await host.call(ANN, f"{tool} {UNBOOKABLE}")
+        assert await host.call(ANN, "thanks") == "done"
+        assert sum(world.paid) == (UNBOOKABLE if is_in_doubt else 0)
+        assert (f"rest of tool {tool}" in await in_doubt(rig)) == is_in_doubt
+        assert len(await alerts_of(host)) == is_in_doubt
 
 
 def graph_that_refunds():

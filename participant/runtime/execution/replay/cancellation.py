@@ -141,6 +141,8 @@ class RunCancelling:
         self._cancelled_requests: set[bytes] = set()
         self._has_deadline = False
         self._is_overdue = False
+        self.half_done: list[str] = []
+        """The repeatable steps of a chat that the cancellation has stopped after a side effect of their own."""
         self.must_book = False
         """In the run of a chat's tool: it has had a side effect, and none of its calls has changed anything since."""
 
@@ -190,6 +192,8 @@ class RunCancelling:
     def interrupt(self) -> None:
         """Deliver the cancellation, and cancel the questions of all child tasks, which will never be answered."""
         assert self._host.caller is not None, "turns have a scheduler"
+        if self._context.is_conversation:
+            self.half_done = [*self._half_done_steps()]
         self._host.caller.interrupt(self._context)
         self._state.sequencer.children.cancelled()
         for owner, operation in list(self._open_calls()):
@@ -237,6 +241,15 @@ class RunCancelling:
         if self._outer is not None and any(_is_own_effect(call) and self._acts(call) for call in calls):
             return True
         return any(inner._has_acting_tool() for inner in self._inner())
+
+    def _half_done_steps(self) -> Iterator[str]:
+        """Any other step that is stopped keeps its claim, and so is in doubt by itself."""
+        for inner in self._inner():
+            step = inner._state.step
+            begun = (call for call in inner._own_calls() if call.step or inner._records.reached_before(call))
+            if step is not None and step.repeatable and (step.has_own_effect or any(map(_is_own_effect, begun))):
+                yield step.name
+            yield from inner._half_done_steps()
 
     def nested_call_ended(self, operation: Operation, error: Exception | None) -> None:
         """In a step's run, note that a call has its outcome."""
