@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from participant.agents.replay.binding import Moment
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.steps.rules import NotDone, StepFailed
 from protocol.calls import CALL
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterator
 
     from participant.agents.replay.history import ReplayEvent, ReplayHistory
+    from participant.agents.replay.unreached import Unreached
     from participant.agents.steps.rules import StepCall
     from protocol.epochs.journal import Position
 
@@ -86,18 +88,24 @@ class Attempt:
         return any(cause is suspect for cause in _causes(error, raised, _CAUSES_MAX))
 
     def drop_filter(
-        self, error: BaseException, history: ReplayHistory, calls: int, *, is_stuck: bool, has_steps_left: bool
+        self, error: BaseException, unreached: Unreached, calls: int, *, is_permanent: bool
     ) -> Callable[[ReplayEvent], bool]:
         """Return a predicate that selects the replay events to drop.
 
         Args:
             error: The error that ended the attempt.
-            history: The replay history, positioned where the run stopped.
+            unreached: The turn's records, as the run has left them.
             calls: The number of calls that the run started.
-            is_stuck: The same failure happened before, or there will be no automatic retry. The handler may have
-                converted a caught error into its own, so all errors after its last call are dropped.
-            has_steps_left: The run has not reached all steps of an earlier run, which depend on the events so far.
+            is_permanent: There will be no automatic retry.
         """
+        past = unreached.past
+        history = past.history
+        made_no_progress = history.at <= past.earlier.event_count
+        # A stuck handler may have converted a caught error into its own, so the errors after its last call go.
+        is_stuck = is_permanent or made_no_progress
+        # The steps of an earlier run that this one has not reached depend on the events so far.
+        steps_left = unreached.steps(Moment.FAILURE)
+        has_steps_left = any(past.matcher.may_reach(record, history.calls, past.is_current) for record in steps_left)
         fatal = self.fatal_events(error, history)
         # A failed step also pins earlier events, except the one that ended this attempt: it would end the next too.
         pinned = max([self._pinned, *(number for position, number in self._failed.items() if position not in fatal)])

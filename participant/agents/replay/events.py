@@ -3,22 +3,19 @@
 A *call* is a step, question, agent call or durable sleep. A *timer* is an asyncio sleep (`PAUSE`) or timeout (`LIMIT`).
 Both are *waits*, and so is the turn's cancellation. A *lane* is the handler or one of its tasks.
 
-Events are values, and have no way back to the driver. If the machine needs to know more, it returns `Inspect`.
+Events and effects hold only flags, facts and waits. A `Wait` is a handle: the machine reads its fields and hands it
+back. If the machine needs a costly fact, it returns `Inspect`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container
 from enum import Enum, auto
 from typing import Literal, TypeAlias, TypedDict
 
 from msgspec import Struct
 
-from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.history import ReplayEvent
-from participant.agents.replay.lines import Line
-from participant.agents.replay.script import Departure, Script
-from participant.agents.replay.unreached import Unreached
 from protocol.epochs.journal import Position
 
 
@@ -108,42 +105,6 @@ Detail: TypeAlias = Literal[
 # --- events -----------------------------------------------------------------------------------------------------------
 
 
-class Loaded(Struct):
-    """The records of the earlier runs are read. Nothing is delivered before."""
-
-    unreached: Unreached
-    has_same_past: bool
-    """An earlier run had the same messages and failures before it, so this one should take the same path."""
-    script: Script | None = None
-    """What the run must ask for."""
-
-
-class Requested(Struct):
-    """The handler asks for something that a script lists. This precedes `CallStarted`."""
-
-    line: Line
-    is_ordered: bool = True
-    """False if threads make requests, whose order differs between runs."""
-
-
-class Replied(Struct):
-    """A call has its reply, or a receive its message."""
-
-    position: Position
-    checksum: int
-
-
-class Proceeding(Struct):
-    """The run would now do something new or end, and its other tasks have had their time."""
-
-
-class Accepted(Struct):
-    """An operator has decided that the run may leave its script."""
-
-    wanted: Line | None = None
-    """The request with which it has departed."""
-
-
 class CallStarted(Struct):
     """The handler has made a call. It may not have a position yet."""
 
@@ -205,14 +166,10 @@ class Idle(Struct, kw_only=True):
     details: Details = {}
     """Those that the machine has asked for since the turn became idle."""
 
-
-class AttemptFailed(Struct, kw_only=True):
-    """The handler has raised."""
-
-    error: BaseException
-    attempt: Attempt
-    is_permanent: bool
-    """There is no automatic retry."""
+    def request(self, *needed: Detail) -> tuple[Inspect, ...]:
+        """Return the effect that asks for those of these details that are missing, or none if all are here."""
+        missing = [detail for detail in needed if detail not in self.details]
+        return (Inspect(missing),) if missing else ()
 
 
 class Committed(Struct):
@@ -224,12 +181,7 @@ class Closed(Struct):
 
 
 Event: TypeAlias = (
-    Loaded
-    | Requested
-    | Replied
-    | Proceeding
-    | Accepted
-    | CallStarted
+    CallStarted
     | CallAwaited
     | TimerSet
     | Finished
@@ -239,7 +191,6 @@ Event: TypeAlias = (
     | PersonAsked
     | QuestionsVoided
     | Idle
-    | AttemptFailed
     | Committed
     | Closed
 )
@@ -260,12 +211,6 @@ class Park(Struct):
     wait: Wait
 
 
-class Halt(Struct):
-    """Hold the whole turn, with its records, until code that fits them runs it."""
-
-    departure: Departure
-
-
 class Hold(Struct):
     """Deliver nothing now. With `poll`, report `Idle` again shortly, even if nothing happens."""
 
@@ -284,12 +229,6 @@ class Restart(Struct):
     """Start an expired timeout again. The replay has used its time, and has now reached the calls inside it."""
 
     wait: Wait
-
-
-class Forget(Struct):
-    """Remove the selected events from the history, so that the retry does not replay the failure."""
-
-    selects: Callable[[ReplayEvent], bool]
 
 
 class Persist(Struct):
@@ -319,9 +258,9 @@ class CancelCallees(Struct):
 
 
 class Inspect(Struct):
-    """Report the same `Idle` again at once, with this one added to its details."""
+    """Report the same `Idle` again at once, with these added to its details. No other effect comes with this one."""
 
-    detail: Detail
+    details: list[Detail]
 
 
 class Commit(Struct):
@@ -331,11 +270,9 @@ class Commit(Struct):
 Effect: TypeAlias = (
     Deliver
     | Park
-    | Halt
     | Hold
     | Drop
     | Restart
-    | Forget
     | Persist
     | Match
     | ReleaseStalled

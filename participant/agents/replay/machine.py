@@ -29,25 +29,22 @@ Rules:
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
-    9. A run that leaves its script is halted (`participant.agents.replay.script`).
 
+Whether a run may ask for something at all is not decided here, but by `participant.agents.replay.script`.
 ``tests/unit/participant/agents/replay/scenarios`` has examples of each rule.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import takewhile
 from typing import TYPE_CHECKING, Final, assert_never
-
-from msgspec.structs import replace
 
 from participant.agents.mailbox.cancelling import CANCELLATION
 from participant.agents.replay.binding import Moment
 from participant.agents.replay.catch_up import blocking_pauses, lanes_behind
 from participant.agents.replay.events import (
     Abandoned,
-    Accepted,
-    AttemptFailed,
     CallAwaited,
     CallStarted,
     CancelCallees,
@@ -56,39 +53,34 @@ from participant.agents.replay.events import (
     Commit,
     Committed,
     Deliver,
-    Details,
     Drop,
     Finished,
     FinishedAlone,
-    Forget,
-    Halt,
     Hold,
     Idle,
     Inspect,
-    Loaded,
     Match,
     NestedRuns,
     Park,
     Persist,
     PersonAsked,
-    Proceeding,
     QuestionsVoided,
     ReleaseHeld,
     ReleaseStalled,
-    Replied,
-    Requested,
     Restart,
     TimerSet,
 )
 from participant.agents.replay.history import LIMIT, PAUSE, ReplayEvent, is_about
-from participant.agents.replay.script import Departure, Script
 from participant.agents.replay.stuck import StuckTimer
 from participant.agents.replay.timeouts import Timeouts
 from protocol.limits import PAUSES_RECORDED_MAX, REPLAY_EVENTS_MAX
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from participant.agents.replay.events import Effect, Effects, Event, Wait
     from participant.agents.replay.history import ReplayHistory
+    from participant.agents.replay.script import Script
     from participant.agents.replay.unreached import Unreached
     from protocol.epochs.journal import Position
 
@@ -105,7 +97,7 @@ class ReplayMachine:
 
     _history: ReplayHistory
     _unreached: Unreached
-    """Both are set by `Loaded`, which precedes `Idle`, `FinishedAlone` and `AttemptFailed`."""
+    """Both are set by `use_records`, which precedes `Idle` and `FinishedAlone`."""
     _script: Script | None = None
 
     def __init__(self) -> None:
@@ -138,6 +130,19 @@ class ReplayMachine:
         """Whether edited code has lines left. It may need a new ``repeatable`` step to reach them."""
         return self._script is not None and self._script.is_edited and bool(self._script.lines_left)
 
+    def use_records(self, unreached: Unreached, script: Script | None, *, has_same_past: bool) -> None:
+        """Give the machine its storage: the turn's records, which it shares with the matching of calls.
+
+        Args:
+            unreached: The replay history, and the records that the run has yet to reach.
+            script: What the run must ask for.
+            has_same_past: An earlier run had the same messages and failures before it, and so took the same path.
+        """
+        self._unreached = unreached
+        self._history = unreached.past.history
+        self._script = script
+        self._trusts_history = has_same_past
+
     def step(self, event: Event, now: float) -> Effects:
         """Apply an event, and return what the driver must do, from left to right."""
         match event:
@@ -162,13 +167,6 @@ class ReplayMachine:
             case Idle():
                 self._now = now
                 return self._on_idle(event)
-            case Requested() | Replied() | Proceeding() | Accepted():
-                return self._apply_to_script(event)
-            case Loaded(unreached, has_same_past, script):
-                self._script = script
-                self._unreached = unreached
-                self._history = unreached.past.history
-                self._trusts_history = has_same_past
             case CancellationRequested(wait):
                 self.ready[CANCELLATION] = wait
                 self._awaits_nested_runs = True
@@ -176,8 +174,6 @@ class ReplayMachine:
                 self._trusts_history = True
             case QuestionsVoided():
                 self._trusts_history = False
-            case AttemptFailed():
-                return self._forget_failure(event)
             case Committed():
                 return self._start_next_turn()
             case Closed():
@@ -189,57 +185,55 @@ class ReplayMachine:
     # --- what comes next ----------------------------------------------------------------------------------------------
 
     def _on_idle(self, idle: Idle) -> Effects:
-        """If the last effect is neither `Hold` nor `Commit`, the driver reports `Idle` again as soon as it can."""
+        """If the last effect is neither `Hold` nor `Commit`, the driver reports `Idle` again as soon as it can.
+
+        A rule that returns `Inspect` is applied again with the answer, so it must ask before it changes anything.
+        """
         if self._script is not None:
             self._script.keep_pending()
         timeouts = self.timeouts
         if timeouts is not None and (restarting := timeouts.review(self.ready, self._unreached, self._now)):
             return tuple(map(Restart, restarting))
-        # A decision that reads a missing detail is given up, and is made again with that detail. So the rules below
-        # may change nothing but the stuck timer before they have read their last one.
-        stuck = replace(self._stuck)
-        try:
-            effects = self._advance(idle)
-            is_holding = bool(effects) and isinstance(effects[-1], Hold)
-            return self._while_holding(idle, effects) if is_holding else effects
-        except KeyError as missing:
-            if missing.args[0] not in Details.__optional_keys__:
-                raise
-            self._stuck = stuck
-            return (Inspect(missing.args[0]),)
+        effects = self._advance(idle)
+        is_holding = bool(effects) and isinstance(effects[-1], Hold)
+        return self._while_holding(idle, effects) if is_holding else effects
 
     def _advance(self, idle: Idle) -> Effects:
-        """Apply the first rule that has something to do."""
+        """Let the runs of open steps catch up, then commit if the handler may, and else go on to the next event."""
         is_cancelled = CANCELLATION in self.ready
-        if is_cancelled and self._has_nested_runs_behind(idle):
-            return self._await_nested_runs(idle)
+        if is_cancelled and self._awaits_nested_runs:
+            if request := idle.request("nested_runs"):
+                return request
+            if idle.details["nested_runs"] is not NestedRuns.CAUGHT_UP:
+                return self._await_nested_runs(idle)
         can_commit = idle.wants_commit and not self.calls and not idle.has_unmatched
-        if can_commit and (not is_cancelled or self._commit_precedes_cancellation(idle)):
-            return (Commit(),)
+        if not can_commit:
+            return self._next_event(idle)
+        return self._commit_or_cancel(idle) if is_cancelled else (Commit(),)
+
+    def _next_event(self, idle: Idle) -> Effects:
+        """Apply the first rule that has something to do."""
         if self._history.ahead:
             return self._replay_next(idle)
         if self._ranked:
             return self._replay_ranked(idle)
         if idle.has_unmatched:
-            return (Match(),) if self._is_stuck(idle) else self._keep_waiting(idle)
-        if is_cancelled:
+            return self._wait(idle, if_stuck=lambda: (Match(),))
+        if CANCELLATION in self.ready:
             return self._deliver_cancellation(idle)
         if self.ready:
             return self._deliver_next(idle)
         if idle.has_stalled:
-            return self._await_stalled(idle, expects=self._expects_lost_event())
+            return self._wait(idle, if_stuck=lambda: (ReleaseStalled(),), expects=self._expects_lost_event())
         return _HOLD
 
     def _while_holding(self, idle: Idle, hold: Effects) -> Effects:
         """Nothing is delivered now, but an overdue timeout or a held call must not wait forever."""
         if self.timeouts is not None and self.timeouts.overdue:
             hold = _POLL
-        return hold + self._end_holding(idle) if idle.has_held else hold
-
-    def _await_stalled(self, idle: Idle, *, expects: bool = False) -> Effects:
-        if self._is_stuck(idle, expects=expects):
-            return (ReleaseStalled(),)
-        return self._keep_waiting(idle, expects=expects)
+        ending = self._end_holding(idle) if idle.has_held else ()
+        is_request = bool(ending) and isinstance(ending[0], Inspect)
+        return ending if is_request else hold + ending
 
     def _expects_lost_event(self) -> bool:
         """Whether the script continues after an open sleep or agent call, although a crash has lost that event."""
@@ -278,7 +272,13 @@ class ReplayMachine:
     def _replay_next(self, idle: Idle) -> Effects:
         """Deliver the next recorded batch, once all its waits have ended and the run has made the calls before it."""
         batch = self._history.batch()
-        waits = [self._same_timer(event, idle) or self.ready.get(event.of) for event in batch]
+        edited = {event.of for event in batch if event.of[0] == LIMIT and not self._has_same_timeout(event)}
+        if edited and (request := idle.request("edited_timeouts")):
+            return request
+        waits = []
+        for event in batch:
+            timers = idle.details["edited_timeouts"] if event.of in edited else self.timers
+            waits.append(timers.get(event.of) or self.ready.get(event.of))  # a timer need not have expired again
         missing = [event for event, wait in zip(batch, waits, strict=True) if wait is None]
         has_made_its_calls = self._has_diverged or self.calls_started >= batch[0].begun
         if not missing and has_made_its_calls:
@@ -292,24 +292,20 @@ class ReplayMachine:
             return _HOLD  # the turn may take its time
         return self._await_missing(idle, missing)
 
-    def _same_timer(self, event: ReplayEvent, idle: Idle) -> Wait | None:
-        """Return the timer for a recorded event, if it may fire early."""
-        timer = self.timers.get(event.of)
-        if event.of[0] != LIMIT:
-            return timer
-        if timer is not None and is_about(timer.seconds, event.seconds):
-            return timer
-        return idle.details["edited_timeouts"].get(event.of)
+    def _has_same_timeout(self, expiry: ReplayEvent) -> bool:
+        timeout = self.timers.get(expiry.of)
+        return timeout is not None and is_about(timeout.seconds, expiry.seconds)
 
     def _await_missing(self, idle: Idle, missing: list[ReplayEvent]) -> Effects:
         """Something is held back behind recorded events. Wait for the calls that will produce those."""
         expected = [self.calls[event.of] for event in missing if event.of in self.calls]
         if idle.has_stalled and any(wait.parks for wait in expected):
             # The next event belongs to a renamed step, so no other lane can advance until that step is resolved.
-            return self._await_stalled(idle)
+            return self._wait(idle, if_stuck=lambda: (ReleaseStalled(),))
         expected = [wait for wait in expected if not wait.parks]
-        if any(self._trusts_history or wait.rank is not None for wait in expected):
-            return _HOLD  # that outcome will come, so the run is not stuck however long it takes
+        is_certain_to_come = any(self._trusts_history or wait.rank is not None for wait in expected)
+        if is_certain_to_come:
+            return _HOLD  # the run is not stuck, however long that outcome takes
         # The recorded events may follow an added step. Dropping them would let later races end differently.
         added = [wait for wait in self.calls.values() if wait.added and not wait.parks]
         if finished := [wait for wait in added if wait.position in self.ready]:
@@ -322,17 +318,17 @@ class ReplayMachine:
         unreached = self._unreached.past.matcher.unmatched
         behind = lanes_behind([event.of for event in missing], unreached)
         lacks_call = any(event.of in unreached for event in missing)
-        may_be_unmatched = lacks_call and idle.has_unmatched
-        if may_be_unmatched and not behind.isdisjoint(idle.details["unmatched_lanes"]):
-            return (Match(behind),) if self._is_stuck(idle) else self._keep_waiting(idle)
+        if lacks_call and idle.has_unmatched:
+            if request := idle.request("unmatched_lanes"):
+                return request
+            if not behind.isdisjoint(idle.details["unmatched_lanes"]):
+                return self._wait(idle, if_stuck=lambda: (Match(behind),))
         # A timeout may cancel the unmatched call, so it goes first. So does a preceding sleep that this run omits.
         only_timers = bool(missing) and all(event.of[0] == PAUSE or event.of in self.timers for event in missing)
         pauses = blocking_pauses(self.timers, behind, self._history.ahead, only_own=only_timers or idle.has_unmatched)
         if idle.has_unmatched and not only_timers:
-            return (Match(),) if self._is_stuck(idle, pauses=pauses) else self._keep_waiting(idle, pauses=pauses)
-        if self._is_stuck(idle, pauses=pauses, expects=expects):
-            return self._drop(missing)
-        return self._keep_waiting(idle, pauses=pauses, expects=expects)
+            return self._wait(idle, if_stuck=lambda: (Match(),), pauses=pauses)
+        return self._wait(idle, if_stuck=partial(self._drop, missing), pauses=pauses, expects=expects)
 
     def _drop(self, missing: list[ReplayEvent]) -> Effects:
         """Give up on the missing events. If there are none, give up on the calls that should precede the batch."""
@@ -362,42 +358,50 @@ class ReplayMachine:
             return self._deliver_new(timeout, idle)
         if others := [wait for wait in ready if wait.position[0] != LIMIT]:
             return self._deliver_new(others, idle)
-        return self._deliver_new(timeout, idle) if self._is_stuck(idle) else self._keep_waiting(idle)
+        return self._wait(idle, if_stuck=partial(self._deliver_new, timeout, idle))
 
     # --- a cancellation (rules 6 and 7) -------------------------------------------------------------------------------
-
-    def _has_nested_runs_behind(self, idle: Idle) -> bool:
-        return self._awaits_nested_runs and idle.details["nested_runs"] is not NestedRuns.CAUGHT_UP
 
     def _await_nested_runs(self, idle: Idle) -> Effects:
         """Keep the cancellation back until the cleanup can know what the open steps have done."""
         if idle.details["nested_runs"] is NestedRuns.WAITING:
             self._stuck.restart()
-        if not self._is_stuck(idle, expects=True):
-            return _POLL
+        return self._wait(idle, if_stuck=self._give_up_nested_runs, expects=True)
+
+    def _give_up_nested_runs(self) -> Effects:
         self._awaits_nested_runs = False
         return ()  # the next `Idle` goes on without them
 
-    def _commit_precedes_cancellation(self, idle: Idle) -> bool:
-        """Whether the commit that the handler waits for books a side effect, or an earlier run got past it."""
-        if any(event.of == CANCELLATION and event.begun <= self.calls_started for event in self._history.batch()):
-            return False  # originally cancelled here, so the unreached steps belong to its cleanup
-        if idle.details["waits_for_effects"] and idle.details["has_acted"]:
-            return True
+    def _commit_or_cancel(self, idle: Idle) -> Effects:
+        """The commit precedes the cancellation if it books a side effect, or if an earlier run got past it."""
+        batch = self._history.batch()
+        was_cancelled_here = any(event.of == CANCELLATION and event.begun <= self.calls_started for event in batch)
+        if was_cancelled_here:
+            return self._next_event(idle)  # the unreached steps belong to its cleanup
+        if request := idle.request("waits_for_effects", "has_acted"):
+            return request
+        books_side_effect = idle.details["waits_for_effects"] and idle.details["has_acted"]
         # A run that is behind has restarted the handler and is still replaying.
-        return self._unreached.past.is_behind(self.calls_started) or idle.details["continued_after_commit"]
+        if books_side_effect or self._unreached.past.is_behind(self.calls_started):
+            return (Commit(),)
+        if request := idle.request("continued_after_commit"):
+            return request
+        return (Commit(),) if idle.details["continued_after_commit"] else self._next_event(idle)
 
     def _deliver_cancellation(self, idle: Idle) -> Effects:
         """First let the run reach its records, so that its cleanup knows them."""
+        if request := idle.request("continued_after_commit"):
+            return request
         has_records_left = idle.details["continued_after_commit"] or self._unreached.precede_cancellation()
-        if not (has_records_left or self.is_catching_up):
-            return self._cancel_after_effects(idle)
-        if others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]:
+        is_behind = has_records_left or self.is_catching_up
+        if is_behind and (others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]):
             return self._deliver_new(others, idle)
-        expects = self._has_call_before_cancellation()
-        if self._is_stuck(idle, expects=expects):
-            return self._cancel_after_effects(idle)
-        return self._keep_waiting(idle, expects=expects)
+        if request := idle.request("waits_for_effects", "is_acting"):
+            return request
+        cancel = partial(self._cancel_after_effects, idle)
+        return (
+            self._wait(idle, if_stuck=cancel, expects=self._has_call_before_cancellation()) if is_behind else cancel()
+        )
 
     def _has_call_before_cancellation(self) -> bool:
         """Whether an open call has a record that precedes the cancellation, or may only take longer than before."""
@@ -429,43 +433,58 @@ class ReplayMachine:
         if self.ready or idle.has_unmatched:
             return ()
         replays_sleep = any(position[0] == PAUSE and position in self._history.ahead for position in self.timers)
+        if request := idle.request("has_cleanup_call"):
+            return request
         if replays_sleep or idle.details["has_cleanup_call"]:
             if not idle.has_stalled:  # stalled calls share this timer
                 self._stuck.restart()
             return ()
         if idle.wants_commit:
             return (ReleaseHeld(cancel=True),)  # the cleanup has finished, and the held calls end with the turn
-        return (ReleaseHeld(),) if self._is_stuck(idle, is_for_held=True) else self._keep_waiting(idle)
+        return self._wait(idle, if_stuck=lambda: (ReleaseHeld(),), is_for_held=True)
 
     # --- being stuck (rule 8) -----------------------------------------------------------------------------------------
 
-    def _is_stuck(
-        self, idle: Idle, *, expects: bool = False, pauses: list[Position] | None = None, is_for_held: bool = False
-    ) -> bool:
-        """Whether the run has waited for too long, or has nothing left that could bring it further.
+    def _wait(
+        self,
+        idle: Idle,
+        *,
+        if_stuck: Callable[[], Effects],
+        expects: bool = False,
+        pauses: list[Position] | None = None,
+        is_for_held: bool = False,
+    ) -> Effects:
+        """Keep waiting, unless the run has waited for too long, or has nothing left that could bring it further.
 
         Args:
             idle: The state of the turn.
+            if_stuck: Makes the decision that ends the waiting.
             expects: A recorded outcome is on its way.
             pauses: The sleeps that may end meanwhile. By default, all that the history lacks.
             is_for_held: It is the held calls that wait.
         """
         if self._cancellation_awaits_call():
             self._stuck.restart()  # a step has a time limit of its own, and a callee has answered before
-            return False
+            return _POLL
         if self._has_waited_too_long():
             # Held calls get a timeout of their own, or they would start during the cleanup.
             # That timeout stays expired, so that the later calls of their tasks do not each wait again.
             if idle.has_held and not is_for_held:
                 self._stuck.restart()
-            return True
+            return if_stuck()
+        if expects:
+            return _POLL  # a sleep may have lost its race against the expected call, so none ends
         if pauses is None:
             pauses = self._unrecorded_pauses(idle)
-        if expects or pauses:
-            return False
-        if idle.has_unmatched and not self._unreached.past.matcher.unmatched:
-            return True  # an unmatched call waits for another lane only if that could still come to a record
-        return not idle.details["waits_for_io"]
+        if pauses:
+            expired = [self.timers[position] for position in pauses if position in self.ready]
+            return self._deliver_new(expired, idle) if expired else _POLL
+        has_no_record_left = not self._unreached.past.matcher.unmatched
+        if idle.has_unmatched and has_no_record_left:
+            return if_stuck()  # an unmatched call waits for another lane only if that could still come to a record
+        if request := idle.request("waits_for_io"):
+            return request
+        return _POLL if idle.details["waits_for_io"] else if_stuck()
 
     def _has_waited_too_long(self) -> bool:
         is_cancelled = CANCELLATION in self.ready
@@ -473,61 +492,12 @@ class ReplayMachine:
             self._stuck.restart()  # the handler's own timeout limits this wait, as it does without a cancellation
         return self._stuck.poll(self._now)
 
-    def _keep_waiting(self, idle: Idle, *, expects: bool = False, pauses: list[Position] | None = None) -> Effects:
-        """The run is not stuck. End the sleeps that have expired, or look again shortly. See `_is_stuck`."""
-        if expects or self._cancellation_awaits_call():
-            return _POLL  # a sleep may have lost its race against the expected call, so none ends
-        if pauses is None:
-            pauses = self._unrecorded_pauses(idle)
-        expired = [self.timers[position] for position in pauses if position in self.ready]
-        return self._deliver_new(expired, idle) if expired else _POLL
-
     def _unrecorded_pauses(self, idle: Idle) -> list[Position]:
         if idle.has_unmatched:
             return []  # such a call may have won a race against a sleep, which then must not finish first
         return [position for position in self.timers if position[0] == PAUSE and position not in self._history.ahead]
 
-    # --- the script (rule 9) ------------------------------------------------------------------------------------------
-
-    def _apply_to_script(self, event: Requested | Replied | Proceeding | Accepted) -> Effects:
-        script = self._script
-        assert script is not None, "only a run with a script reports these"
-        departure = None
-        match event:
-            case Requested(line, is_ordered):
-                timeouts = self.timeouts
-                expiry = None if timeouts is None else self._history.next_expiry(timeouts.around(line.lane))
-                departure = script.request(line, is_ordered=is_ordered, expiry=expiry, calls_before=self.calls_started)
-            case Replied(position, checksum):
-                script.reply(position, checksum)
-            case Proceeding():
-                unreached = script.next_line()
-                departure = None if unreached is None else Departure(unreached, wanted=None)
-            case Accepted(wanted):
-                script.accept(wanted)
-        return () if departure is None else (Halt(departure),)
-
     # --- the end of a run ---------------------------------------------------------------------------------------------
-
-    def _forget_failure(self, failure: AttemptFailed) -> Effects:
-        """Select the events that the retry must not replay. `Attempt.drop_filter` has the rules."""
-        past = self._unreached.past
-        history = self._history
-        if self._script is not None:
-            self._script.attempt_failed()
-        made_no_progress = history.at <= past.earlier.event_count
-        has_steps_left = any(
-            past.matcher.may_reach(record, history.calls, past.is_current)
-            for record in self._unreached.steps(Moment.FAILURE)
-        )
-        selects = failure.attempt.drop_filter(
-            failure.error,
-            history,
-            self.calls_started,
-            is_stuck=failure.is_permanent or made_no_progress,
-            has_steps_left=has_steps_left,
-        )
-        return (Forget(selects),)
 
     def _start_next_turn(self) -> Effects:
         self.calls_started = 0

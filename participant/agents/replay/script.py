@@ -1,7 +1,7 @@
 """A replay asks for exactly what was recorded, or its turn is held. No I/O.
 
 The *script* lists what a handler has asked for, in order. If a replay asks for the same, its turn cannot be told from
-one that began on this code. The script is a part of the replay history, and the replay machine applies it.
+one that began on this code. The script is a part of the replay history.
 
 Rules:
     * A request must equal the next line of its lane. ``intent=`` says what is compared, a ``repeatable`` or added step

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec import Struct
-
 from protocol.limits import REPLAY_TIMEOUT_SECONDS
 
 _POLL_GAP_SECONDS_MAX: Final = 0.05
 """A longer gap between polls means the process was frozen or overloaded. The excess does not count as stuck time."""
 
 
-class StuckTimer(Struct):
+class StuckTimer:
     """Runs from the first poll after a restart."""
 
     _since: float | None = None

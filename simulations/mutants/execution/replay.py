@@ -71,12 +71,11 @@ def guessed_place_kept(patcher: Patcher) -> None:
 @mutant("any-pause-ends", caught_by="P11", blind=False, workload="sooner", world=setups.NO_SCRIPTS)
 def any_pause_ends(patcher: Patcher) -> None:
     """A sleep that lost its race ends during replay while another task catches up."""
-    for name in ("_is_stuck", "_keep_waiting"):
-        patcher.method(
-            ReplayMachine,
-            name,
-            lambda method: lambda self, *args, **kwargs: method(self, *args, **{**kwargs, "pauses": None}),
-        )
+    patcher.method(
+        ReplayMachine,
+        "_wait",
+        lambda wait: lambda self, idle, **options: wait(self, idle, **options | {"pauses": None}),
+    )
 
 
 @mutant("slow-replay-times-out", caught_by="P11 I103", blind=False, workload="sooner")

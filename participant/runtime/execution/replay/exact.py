@@ -1,4 +1,4 @@
-"""Reports a handler's requests to its script, and holds the turn if the machine says so.
+"""Reports a handler's requests to its script, and holds the turn if they depart from it.
 
 `participant.agents.replay.script` has the rules. A step that contains steps has a script of its own, whose hold stops
 the whole turn. An adapter's chat or step has none, and neither has an undo command, whose code is Cleancut's own. Nor
@@ -16,7 +16,6 @@ from participant.agents.mailbox.cancelling import COMPENSATION_LANE
 from participant.agents.replay import acceptance, variation
 from participant.agents.replay.binding import Sort
 from participant.agents.replay.ends import Cause, End
-from participant.agents.replay.events import Accepted, Halt, Proceeding, Requested
 from participant.agents.replay.lines import Line
 from participant.agents.replay.script import Departure, Script, step_name
 from participant.agents.steps.nested import top_of
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from participant.agents.context import Context
-    from participant.agents.replay.events import Event
     from participant.agents.steps.identity import Fingerprint
     from participant.agents.steps.rules import Call
     from participant.runtime.execution.replay.call_executor import Work
@@ -59,6 +57,12 @@ class ExactReplay:
     def _is_held(self) -> bool:
         return self._run.end is not None and self._run.end.cause is Cause.HELD
 
+    @property
+    def loaded_script(self) -> Script:
+        """The script, for callers that come after `load`."""
+        assert self.script is not None, "nothing starts or is delivered before the records are loaded"
+        return self.script
+
     def load(self) -> Script:
         """Read the script from the loaded records."""
         run = self._run
@@ -78,22 +82,22 @@ class ExactReplay:
 
     def request(self, sort: Sort, name: str, values: Fingerprint | None = None, seconds: float = 0.0) -> Line:
         """Report what the running task asks for. Raises `asyncio.CancelledError` if the turn is held."""
-        return self._request(self._new_request(sort, name, values, seconds))
+        return self._request(self._new_line(sort, name, values, seconds))
 
-    def _request(self, request: Requested) -> Line:
-        self._once_loaded(partial(self._report, request))
-        if request.line.varies:
-            self._warn_of_departure(request.line)
-        return request.line
+    def _request(self, line: Line) -> Line:
+        self._once_loaded(partial(self._compare, line, is_ordered=not self._run.has_threads))
+        if line.varies:
+            self._warn_of_departure(line)
+        return line
 
-    def _new_request(self, sort: Sort, name: str, values: Fingerprint | None, seconds: float = 0.0) -> Requested:
+    def _new_line(self, sort: Sort, name: str, values: Fingerprint | None, seconds: float = 0.0) -> Line:
         run = self._run
         lane = run.context.current_lane()
         line = Line(lane.name, sort, name, values, seconds, lane.draws())
         is_first_run = self.script is not None and not run.records.top.exist  # only a held turn can be accepted
         if not is_first_run and (journal := run.context.host.journals.get(run.context.turn_id)):
             line.is_accepted = acceptance.is_accepted(journal, run.records.code_version, name)
-        return Requested(line, is_ordered=not run.has_threads)
+        return line
 
     def _once_loaded(self, report: Callable[[], None]) -> None:
         if self.script is None and self._run.store.load() is None:
@@ -103,9 +107,9 @@ class ExactReplay:
         if self._run.end is not None and self._is_held:
             raise asyncio.CancelledError
 
-    def _report_if_recorded(self, request: Requested, position: Position, arguments: Fingerprint) -> None:
-        if self.script is not None and self.script.has_line_of(request.line, position, arguments):
-            self._report(request)
+    def _compare_if_recorded(self, line: Line, position: Position, arguments: Fingerprint, *, is_ordered: bool) -> None:
+        if self.loaded_script.has_line_of(line, position, arguments):
+            self._compare(line, is_ordered=is_ordered)
 
     def request_call(self, call: Call) -> None:
         """Report a step or a question, and set its `Call.line` if it has one."""
@@ -116,15 +120,16 @@ class ExactReplay:
         elif isinstance(call, StepCall) and not call.repeatable:
             spec = spec_of(call.function)
             if spec is NO_SPEC or spec.wrapped_call is not None:  # an adapter's steps follow its framework's records
-                request = self._new_request(Sort.STEP, step_name(call.name), values)
-                request.line.is_accepted = request.line.is_accepted and variation.may_keep_record(call)
+                line = self._new_line(Sort.STEP, step_name(call.name), values)
+                line.is_accepted = line.is_accepted and variation.may_keep_record(call)
                 if self.script is None or self.script.lines_left:
-                    self._steps[request.line] = call
-                call.line = self._request(request)
+                    self._steps[line] = call
+                call.line = self._request(line)
         elif isinstance(call, StepCall) and (self.script is None or self.script.lines_left):
             # Earlier code may not have declared it repeatable. That declaration is the remedy for many stops.
-            request = self._new_request(Sort.STEP, step_name(call.name), values)
-            self._once_loaded(partial(self._report_if_recorded, request, call.position, call.identity.arguments))
+            line = self._new_line(Sort.STEP, step_name(call.name), values)
+            compare = partial(self._compare_if_recorded, line, call.position, call.identity.arguments)
+            self._once_loaded(partial(compare, is_ordered=not self._run.has_threads))
 
     def in_order(self, line: Line, operation: Operation, work: Work) -> Work:
         """Return the work of a request. If that is new, it first waits until the run has reached all lines."""
@@ -134,12 +139,12 @@ class ExactReplay:
             return work
 
         async def after_replay() -> object:
-            assert self.script is not None, "no work starts before the records are loaded"
-            if self.script.is_early(line):
+            script = self.loaded_script
+            if script.is_early(line):
                 operation.is_early = True  # the records may have loaded only now
                 await self.request_after_expiry(line, operation)
                 operation.is_early = False
-            if self.script.must_wait(line) and (not self.script.seeks_answers or await self._is_new_step(operation)):
+            if script.must_wait(line) and (not script.seeks_answers or await self._is_new_step(operation)):
                 await self.before(line, operation)
             return await work()
 
@@ -160,11 +165,9 @@ class ExactReplay:
     async def request_after_expiry(self, line: Line, operation: Operation | None) -> None:
         """Wait for the timeout that an early call has overtaken, which usually cancels it. If not, report it again."""
         run = self._run
-        script = self.script
-        assert script is not None, "it has found the call early"
-        await run.stall(operation, lambda: not script.awaits_expiry(line), is_idle=True)
+        await run.stall(operation, lambda: not self.loaded_script.awaits_expiry(line), is_idle=True)
         run.cancel_if_over()
-        self._report(Requested(line, is_ordered=not run.has_threads))
+        self._compare(line, is_ordered=not run.has_threads)
         if self._is_held:
             raise asyncio.CancelledError
 
@@ -186,7 +189,10 @@ class ExactReplay:
 
     def require_all(self, wanted: Line | str) -> None:
         """Hold the turn unless the run has reached all lines."""
-        self._report(Proceeding(), wanted)
+        if not self._run.sequencer.closed:
+            if (unreached := self.loaded_script.next_line()) is not None:
+                self._depart(Departure(unreached, wanted=None), wanted)
+            self._after_comparison()
         if self._run.end is not None and self._is_held:
             raise asyncio.CancelledError
 
@@ -209,21 +215,34 @@ class ExactReplay:
 
     # --- holding ------------------------------------------------------------------------------------------------------
 
-    def _report(self, event: Event, wanted: Line | str = "") -> None:
-        sequencer = self._run.sequencer
+    def _compare(self, line: Line, *, is_ordered: bool) -> None:
+        run = self._run
+        sequencer = run.sequencer
         if sequencer.closed:
             return
-        for effect in sequencer.report(event):
-            assert isinstance(effect, Halt), "these events have no other effect"
-            if self._run.step is not None and self._run.step.predates_cancellation:
-                sequencer.report(Accepted(effect.departure.wanted))  # the function is cleaning up
-            elif self.script is not None and self.script.is_lenient:
-                self._warn_of_departure(effect.departure.recorded)
-                sequencer.report(Accepted(effect.departure.wanted))
-            elif self._is_accepted_order(effect.departure):
-                sequencer.report(Accepted(effect.departure.wanted))
-            elif not self._leave_if_accepted(effect.departure.wanted):
-                self._hold_for(effect.departure, wanted)
+        timeouts = sequencer.timeouts_around(line.lane)
+        expiry = run.history.next_expiry(timeouts) if timeouts else None
+        script = self.loaded_script
+        if departure := script.request(
+            line, is_ordered=is_ordered, expiry=expiry, calls_before=sequencer.calls_started
+        ):
+            self._depart(departure)
+        self._after_comparison()
+
+    def _depart(self, departure: Departure, wanted: Line | str = "") -> None:
+        """Hold the turn, unless it may leave its script."""
+        script = self.loaded_script
+        if self._run.step is not None and self._run.step.predates_cancellation:
+            script.accept(departure.wanted)  # the function is cleaning up
+        elif script.is_lenient:
+            self._warn_of_departure(departure.recorded)
+            script.accept(departure.wanted)
+        elif self._is_accepted_order(departure):
+            script.accept(departure.wanted)
+        elif not self._leave_if_accepted(departure.wanted):
+            self._hold_for(departure, wanted)
+
+    def _after_comparison(self) -> None:
         if self._run.records.adoption is not None:
             self._run.save_adoption()
         if self.after_replay and not (self._is_held or self.is_behind):
@@ -244,13 +263,13 @@ class ExactReplay:
         journal = run.context.host.journals.get(run.context.turn_id, {})
         if not self._has_left_script and acceptance.use(journal, run.records.code_version, run.history):
             self._has_left_script = True
-            run.sequencer.report(Accepted(wanted))
+            self.loaded_script.accept(wanted)
         return self._has_left_script
 
     def _is_accepted_order(self, departure: Departure) -> bool:
         """A set has another order in each process. The matcher gives each step its own record, so no guess is made."""
         run = self._run
-        if self.script is None or self.script.is_edited or not _is_reordered(departure):
+        if self.loaded_script.is_edited or not _is_reordered(departure):
             return False
         journal = run.context.host.journals.get(run.context.turn_id, {})
         if not acceptance.is_accepted(journal, run.records.code_version):
@@ -259,13 +278,12 @@ class ExactReplay:
         return True
 
     def _hold_for(self, departure: Departure, wanted: Line | str) -> None:
-        assert self.script is not None, "the run has left it"
         recorded, line = departure.recorded, departure.wanted
         is_moved = isinstance(wanted, Line) and wanted.name == recorded.name
         wanted = f"continue with {wanted.name}" if isinstance(wanted, Line) else wanted
         agent = self._run.context.self_id
         parts = recorded.name, wanted if line is None else line.name, str(departure.is_omitted)
-        if self.script.is_edited:
+        if self.loaded_script.is_edited:
             problem = self._explain(departure, wanted, is_moved=is_moved)
             self._hold_for_edit(problem, variation.difference_id(agent, "edit", *parts))
         elif line is None or departure.is_omitted or (recorded.name, recorded.draws) != (line.name, line.draws):

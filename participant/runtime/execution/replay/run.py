@@ -43,7 +43,6 @@ from participant.agents.replay.attempt import Attempt
 from participant.agents.replay.before_commit import entry_of
 from participant.agents.replay.binding import Moment
 from participant.agents.replay.ends import is_postponed
-from participant.agents.replay.events import AttemptFailed, Forget, Loaded, Replied
 from participant.agents.replay.history import RecordedCall, ReplayHistory, decode_traits
 from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.nested import top_of
@@ -187,7 +186,7 @@ class HandlerRun(RunState):
         script = None if self.exact is None else self.exact.load()
         if script is None and history.script_origin is not None:
             history.drop_script()
-        sequencer.load(Loaded(self.unreached, records.exist and records.has_same_past(), script))
+        sequencer.load(self.unreached, script, has_same_past=records.exist and records.has_same_past())
         if self.exact is not None:
             self.exact.report_early_requests()
             if self.end is not None and is_postponed(self):
@@ -254,7 +253,7 @@ class HandlerRun(RunState):
     def report_reply(self, position: Position, reply: bytes) -> None:
         """Tell the script of something that a rollback can change, so that it binds only while that is the same."""
         if self.exact is not None and not self.sequencer.closed:
-            self.sequencer.report(Replied(position, crc32(reply)))
+            self.exact.loaded_script.reply(position, crc32(reply))
 
     def write_to_journal(self) -> None:
         """Write the replay histories of this run and its nested runs to the journal."""
@@ -273,12 +272,13 @@ class HandlerRun(RunState):
         for run, operation in self.open_calls():
             if run is self:
                 self.executor.note_possible_effect(operation, None)
-        (forget,) = self.sequencer.report(AttemptFailed(error=error, attempt=self.attempt, is_permanent=permanent))
-        assert isinstance(forget, Forget), "that event has no other effect"
+        if self.exact is not None:
+            self.exact.loaded_script.attempt_failed()
+        forget = self.attempt.drop_filter(error, self.unreached, self.sequencer.calls_started, is_permanent=permanent)
         if self.workflow is None:
-            history.failed(forget.selects)
+            history.failed(forget)
         else:
-            self.workflow.drop_events(forget.selects, permanent=permanent)
+            self.workflow.drop_events(forget, permanent=permanent)
 
     def interrupted(self) -> None:
         """Drop the errors that a step's function was about to pass on, as `failed` would have done."""

@@ -26,8 +26,6 @@ from participant.agents.replay.events import (
     Drop,
     Finished,
     FinishedAlone,
-    Forget,
-    Halt,
     Hold,
     Idle,
     Inspect,
@@ -49,8 +47,10 @@ from participant.state.in_step import Detection
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
 
-    from participant.agents.replay.events import Detail, Effect, Effects, Event, Loaded
+    from participant.agents.replay.events import Detail, Effect, Effects, Event
     from participant.agents.replay.history import RecordedTimeout, ReplayEvent, ReplayHistory
+    from participant.agents.replay.script import Script
+    from participant.agents.replay.unreached import Unreached
     from participant.legacy.edits.wait_guard import WaitGuard
     from participant.runtime.execution.replay.cancellation import RunCancelling
     from protocol.epochs.journal import Position
@@ -202,10 +202,10 @@ class Sequencer:
 
     # --- from the turn ------------------------------------------------------------------------------------------------
 
-    def load(self, loaded: Loaded) -> None:
+    def load(self, unreached: Unreached, script: Script | None, *, has_same_past: bool) -> None:
         """Take the records of the earlier runs. Nothing is delivered before."""
-        self.history = loaded.unreached.past.history
-        self._machine.step(loaded, self._now)
+        self.history = unreached.past.history
+        self._machine.use_records(unreached, script, has_same_past=has_same_past)
 
     def guard_waits(self, guard: WaitGuard) -> None:
         """Check the waits of a workflow's run from now on."""
@@ -236,9 +236,9 @@ class Sequencer:
         self.tasks = {task: None for task in self.tasks if not task.done()}
         self._prune_at = 2 * len(self.tasks) + _TASKS_POLLED_MAX
 
-    def report(self, event: Event) -> Effects:
-        """Pass an event to the machine. The caller executes the effects, if that event has any."""
-        return self._machine.step(event, self._now)
+    def report(self, event: Event) -> None:
+        """Pass an event that has no effects to the machine."""
+        self._machine.step(event, self._now)
 
     def begin(self) -> int:
         """Count a new call and return its number."""
@@ -381,7 +381,7 @@ class Sequencer:
         unused.closed = True
         self._on_race = unused._on_race
         self.history = self.guard = None
-        self._execute_soon(self.report(Committed()))
+        self._execute_soon(self._machine.step(Committed(), self._now))
 
     def _execute_soon(self, effects: Effects) -> None:
         for effect in effects:
@@ -437,7 +437,8 @@ class Sequencer:
         self._now = self.loop.time()
         effects = self._machine.step(idle, self._now)
         while effects and isinstance(request := effects[0], Inspect):
-            idle.details[request.detail] = self._inspect(request.detail)
+            for detail in request.details:
+                idle.details[detail] = self._inspect(detail)
             effects = self._machine.step(idle, self._now)
         for effect in effects:
             self._execute(effect)
@@ -496,8 +497,8 @@ class Sequencer:
                 commit, self.on_idle = self.on_idle, None
                 assert commit is not None, "the turn wants it"
                 commit()
-            case Forget() | Halt() | Inspect():
-                raise AssertionError("whoever has reported the event executes these")
+            case Inspect():
+                raise AssertionError("`_report_idle` answers it")
             case _:
                 assert_never(effect)
 

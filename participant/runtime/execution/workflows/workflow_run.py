@@ -30,7 +30,6 @@ from participant.agents.calls.errors import is_repairable
 from participant.agents.failures.policies import DeadLetter, Retry, Unhandled, is_backpressure
 from participant.agents.mailbox.cancelling import CANCELLATION
 from participant.agents.replay.ends import is_postponed
-from participant.agents.replay.events import Accepted
 from participant.agents.replay.history import LIMIT, PAUSE
 from participant.agents.workflows.final_errors import FAILURE_POSITION, FinalErrors, LastFailure, last_failure
 from participant.agents.workflows.retry_check import Action, RetryCheck
@@ -109,7 +108,7 @@ class WorkflowRun:
         self._history.record_read(key, b"")
         self.retry_check.end()
         if self._exact is not None:
-            self._sequencer.report(Accepted())
+            self._exact.loaded_script.accept(None)
         self._history.forget(failure.final)
         for position in failure.final:
             self.errors.reopen(position)

@@ -1,4 +1,4 @@
-"""Plays a scenario of ``scenarios`` against the replay machine, without asyncio.
+"""Plays a scenario of ``scenarios`` against the replay machine and the script, without asyncio.
 
 A scenario starts with ``== title``. Each line is a command, and ``->`` gives the effects that it must return.
 A name that starts with ``sleep`` or ``timeout`` is a timer of one second, and any other is a step.
@@ -43,7 +43,7 @@ from participant.agents.replay.history import (
 )
 from participant.agents.replay.lines import Line, Origin
 from participant.agents.replay.machine import ReplayMachine
-from participant.agents.replay.script import Script
+from participant.agents.replay.script import Departure, Script
 from participant.agents.replay.unreached import Situation, Unreached
 from participant.agents.steps.matching import Matcher
 
@@ -136,17 +136,22 @@ class Scenario:
         self.cancelled_how = ""
         self.asked = []
 
+    def load(self):
+        """The first report of the driver ends the list of what earlier runs have left."""
+        if self.past is not None:
+            return
+        self.past = Past(self.records, self.events, self.earlier, self.failures)
+        situation = Situation(is_cancelled=False, is_automatic_retry=bool(self.failures))
+        self.unreached = Unreached(self.past, lambda: situation)
+        self.run_script = None
+        if self.lines:
+            self.past.history.lines = self.lines
+            self.past.history.script_origin = Origin(0, 0, self.script_version)
+            self.run_script = Script(self.unreached, is_restarted=False)
+        self.machine.use_records(self.unreached, self.run_script, has_same_past=False)
+
     def step(self, event):
-        if self.past is None:
-            self.past = Past(self.records, self.events, self.earlier, self.failures)
-            situation = Situation(is_cancelled=False, is_automatic_retry=bool(self.failures))
-            unreached = Unreached(self.past, lambda: situation)
-            script = None
-            if self.lines:
-                self.past.history.lines = self.lines
-                self.past.history.script_origin = Origin(0, 0, self.script_version)
-                script = Script(unreached, is_restarted=False)
-            self.machine.step(events.Loaded(unreached, has_same_past=False, script=script), self.now)
+        self.load()
         return self.machine.step(event, self.now)
 
     def record(self, name, *flags):
@@ -183,13 +188,18 @@ class Scenario:
         self.script_version += 1
 
     def request(self, name):
-        return self.step(events.Requested(line_of(name)))
+        self.load()
+        departure = self.run_script.request(line_of(name), is_ordered=True)
+        return departure and (departure,)
 
     def proceed(self):
-        return self.step(events.Proceeding())
+        self.load()
+        unreached = self.run_script.next_line()
+        return unreached and (Departure(unreached, wanted=None),)
 
     def accept(self):
-        return self.step(events.Accepted())
+        self.load()
+        self.run_script.accept(None)
 
     def start(self, *names):
         for name in names:
@@ -246,7 +256,8 @@ class Scenario:
             wants_commit="commit" in flags,
         )
         while (effects := self.step(idle)) and isinstance(effects[0], events.Inspect):
-            idle.details[effects[0].detail] = self.details(flags)[effects[0].detail]
+            (request,) = effects
+            idle.details.update({detail: self.details(flags)[detail] for detail in request.details})
         self.asked = [*idle.details]
         return effects
 
@@ -262,8 +273,8 @@ class Scenario:
     def fail(self, name):
         errors = {position: error for error, position in self.attempt.raised}
         error = errors.get(position_of(name), TimeoutError())
-        (forget,) = self.step(events.AttemptFailed(error=error, attempt=self.attempt, is_permanent=False))
-        return " ".join(["forget", *(name_of(event.of) for event in self.past.history.events if forget.selects(event))])
+        forget = self.attempt.drop_filter(error, self.unreached, self.machine.calls_started, is_permanent=False)
+        return " ".join(["forget", *(name_of(event.of) for event in self.past.history.events if forget(event))])
 
     def committed(self):
         return self.step(events.Committed())
@@ -281,8 +292,8 @@ def describe(effect):
             return f"{type(effect).__name__.lower()} {name_of(wait.position)}"
         case events.Drop(dropped):
             return " ".join(["drop", *(name_of(event.of) for event in dropped)])
-        case events.Halt(departure):
-            return f"halt at {departure.recorded.name}"
+        case Departure(recorded):
+            return f"halt at {recorded.name}"
         case events.Hold(poll):
             return "poll" if poll else "hold"
         case events.ReleaseHeld(cancel):
