@@ -6,7 +6,7 @@ A request is an ordinary message with its version negated (`Envelope.is_call`). 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 
@@ -61,10 +61,28 @@ NO_REPLY_REASON: Final = (
     "its reply has expired, its dead letter was dropped, or its agent was renamed or forgotten"
 )
 
-AWAITS_CODE: Final = "a workflow waits for this call, and "
-"""Begins the reason of a dead letter whose caller was not told of a failure. It is stored, so it must not change."""
 WITHDRAWING: Final = "withdrawing"
 """The `CallNote.sentence` of a call whose callee was asked to remove it. It is stored, so it must not change."""
+
+LetterCause: TypeAlias = Literal["", "undone-rollout", "awaits-code", "forgotten"]
+"""Why no handler has got a message, where code needs to know.
+
+* ``undone-rollout``: only code that is no longer deployed can read it. Code that can retries it.
+* ``awaits-code``: the same for a workflow's call. That caller keeps waiting, and is not told of a failure.
+* ``forgotten``: its agent was deleted. Only its caller learns that, and no dead letter is kept.
+"""
+
+
+def cause_of_old_record(reason: str) -> LetterCause:
+    """Below data format 8, dead letters and answers had the cause only in their reason.
+
+    A user's error never matches, because it begins with its type.
+    """
+    if reason.startswith("a workflow waits for this call, and "):
+        return "awaits-code"
+    if reason.startswith("the rollout was undone: "):
+        return "undone-rollout"
+    return "forgotten" if reason == "it was forgotten, with all its messages" else ""
 
 
 class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -96,6 +114,12 @@ class Answer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The request is a dead letter that has done nothing, and that only other code can handle."""
     held: bool = False
     """In a notice: the request has not failed, but waits behind a half-done turn."""
+    stored_cause: LetterCause = ""
+
+    @property
+    def cause(self) -> LetterCause:
+        """`stored_cause`, also for an old record."""
+        return self.stored_cause or cause_of_old_record(self.reason)
 
     @property
     def has_changed(self) -> bool:
@@ -126,14 +150,9 @@ class CallNote(msgspec.Struct, frozen=True, omit_defaults=True):
     ends_with_wait: bool = False
     """The callee is cancelled if the caller cancels its wait."""
     awaits_code: bool = False
-    """The callee has set the request aside (`AWAITS_CODE`), so the call no longer times out."""
+    """The callee has set the request aside (``awaits-code``), so the call no longer times out."""
     unsent_before: tuple[bytes, ...] = ()
     """The ids of the calls that its run had made before it and had not sent, such as one that timed out at once."""
-
-
-def awaits_code(reason: str) -> bool:
-    """Whether a dead letter, or the notice of it, is marked with `AWAITS_CODE`. A user's error begins with its type."""
-    return reason.startswith(AWAITS_CODE)
 
 
 encode: Final = msgspec.msgpack.Encoder().encode

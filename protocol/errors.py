@@ -284,10 +284,14 @@ class Refused(SnapshotError):
 
     Attributes:
         code: Short stable word, such as ``id-taken``, ``wrong-token``, ``wrong-cluster``.
+        problem: For ``bad-value``, what is wrong with the value, without naming it. It may be empty.
+        setting: For ``bad-value``, the name of the wrong setting, if it is one.
     """
 
-    def __init__(self, code: str, sentence: str) -> None:
+    def __init__(self, code: str, sentence: str, *, problem: str = "", setting: str = "") -> None:
         self.code = code
+        self.problem = problem
+        self.setting = setting
         super().__init__(sentence)
 
 

@@ -9,7 +9,7 @@ one. Any host can compute the next update from that alone, so crashes and handov
 
 import re
 from collections.abc import Sequence
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 from zlib import crc32
 
 import msgspec
@@ -21,6 +21,9 @@ from protocol.json_struct import FrozenJsonStruct
 from protocol.limits import FOLLOW_PAGE_CHARS
 
 _POSITION: Final = re.compile(r"\d{1,10}\.\d{1,10}\.\d{1,10}(~[0-9a-z]{1,64}\.\d{1,10}\.\d{1,10}\.[01])*")
+
+
+Unfinished: TypeAlias = Literal["", "interrupted", "not-made"]
 
 
 class TranscriptItem(FrozenJsonStruct, frozen=True, omit_defaults=True):
@@ -62,6 +65,8 @@ class TranscriptItem(FrozenJsonStruct, frozen=True, omit_defaults=True):
     has accepted, or a result is left out because a hook may still block it."""
     answer: str = ""
     """On the last item of a reply: the run's answer, if that is not a model's text. A typed one is JSON."""
+    unfinished: Unfinished = ""
+    """For a result: the tool has not returned `text`, because its call was ``interrupted`` or ``not-made``."""
 
 
 class TranscriptUpdate(FrozenJsonStruct, frozen=True, omit_defaults=True):

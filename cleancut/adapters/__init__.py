@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     # isort: off
     from cleancut.adapters.conversation import Conversation as Conversation
     from cleancut.adapters.transcript import (
-        NOT_MADE as NOT_MADE,
         Answer as Answer,
         Call as Call,
         Shown as Shown,
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
     )
     from cleancut.adapters.once_steps import once as once
     from cleancut.adapters.tools import (
+        NOT_MADE as NOT_MADE,
         UNKNOWN as UNKNOWN,
         Approval as Approval,
         CutOff as CutOff,
@@ -67,7 +67,6 @@ else:
         {
             "cleancut.adapters.conversation": ("Conversation",),
             "cleancut.adapters.transcript": (
-                "NOT_MADE",
                 "Answer",
                 "Call",
                 "Shown",
@@ -84,6 +83,7 @@ else:
             "cleancut.adapters.recording.clients": ("record_model_calls", "watch_model_calls"),
             "cleancut.adapters.once_steps": ("once",),
             "cleancut.adapters.tools": (
+                "NOT_MADE",
                 "UNKNOWN",
                 "Approval",
                 "CutOff",

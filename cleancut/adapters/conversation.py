@@ -466,7 +466,7 @@ class _LineWriter:
         # So must the typed form of a withheld result.
         for line in lines:
             if line.id not in described and line.id in stored:
-                described[line.id] = replace(stored[line.id], reasoning="", result=None)
+                described[line.id] = replace(stored[line.id], reasoning="", result=None, is_verbatim=False)
         first = transcript.entries[0] if transcript.entries else None
         if transcript.earlier and isinstance(first, Answer) and (line_id := StoredLines(self._agent).last_id()):
             before = stored.get(line_id, LineDetails())

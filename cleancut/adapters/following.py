@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from cleancut.adapters.messages import Attachment, Line
 from cleancut.adapters.results import ToolResult
+from cleancut.adapters.tools import unfinished_in
 from protocol.following import TranscriptItem, item_id
 
 if TYPE_CHECKING:
@@ -37,6 +38,8 @@ class LineDetails(Struct, frozen=True, omit_defaults=True):
     unchecked: bool = False
     """This field and the next are those of a `TranscriptItem`."""
     answer: str = ""
+    is_verbatim: bool = False
+    """The result is the tool's own, although it has the words that stand in for a missing one."""
 
 
 def _detailed(item: TranscriptItem, extra: LineDetails) -> list[TranscriptItem]:
@@ -44,13 +47,15 @@ def _detailed(item: TranscriptItem, extra: LineDetails) -> list[TranscriptItem]:
     if (result := extra.result) is not None:
         text = result.text or item.text
         item = replace(item, text=text, is_json=result.is_json, failed=result.failed, events=result.events)
+    if item.role == "result" and not extra.is_verbatim:
+        item = replace(item, unfinished=unfinished_in(item.text))
     if not extra.reasoning:
         return [item]
     return [item, TranscriptItem(item_id(item.id, "reasoning"), "reasoning", extra.reasoning, item.input)]
 
 
 def _without_result(item: TranscriptItem) -> TranscriptItem:
-    return replace(item, text="", is_json=False, failed=False, events=(), unchecked=True)
+    return replace(item, text="", is_json=False, failed=False, events=(), unfinished="", unchecked=True)
 
 
 def items_of(

@@ -43,6 +43,8 @@ def tracked(*, runs_to_end: bool) -> Iterator[Future[object]]:
     try:
         yield returned
         OPEN_CALL.reset(token)
+        if call is not None:
+            call[0].has_returned = True
     finally:
         returned.cancel()
 

@@ -45,6 +45,7 @@ from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
 from participant.effects.entries import shown_arguments
 from protocol import LocalProtocolError
 from protocol.errors import FencedError, StoreError, describe
+from protocol.following import Unfinished
 from protocol.ids import agent_id
 from protocol.limits import QUESTION_BYTES_MAX
 
@@ -55,10 +56,14 @@ CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 """What happens to an interrupted tool call. ``doubt``: the turn waits until an operator settles the step. ``tell``: the
 model gets `UNKNOWN` as the result. ``repeat``: the tool is called again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
+NOT_MADE: Final = "The call was not made, because the turn ended before it."
+"""The result that the model receives for a tool call that certainly had no effect."""
 """The result that the model receives for an interrupted tool call."""
 _READ_ONLY_MARKS: Final = frozenset({"readOnlyHint", "read_only_hint"})
 _IDEMPOTENT_MARKS: Final = frozenset({"idempotentHint", "idempotent_hint"})
 _RAISED_BY: Final = "raised by the tool "
+_FAILED_TOOL: Final = "cleancut_failed_tool"
+"""The attribute of an error that names the innermost tool which has raised it. It is recorded with the error."""
 _ADAPTERS: Final = {"agents.run_config": "openai_agents", "pydantic_ai": "pydantic_ai", "langgraph.pregel": "langgraph"}
 """Maps a module of each framework to its adapter."""
 ANSWERS: Final[ContextVar[tuple[object, ...]]] = ContextVar("cleancut answers of a tool call", default=())
@@ -288,6 +293,7 @@ class _Call(Work):
             raise
         except Exception as error:
             if self._cut_off == "doubt" and RESUMES not in vars(error):
+                vars(error)[_FAILED_TOOL] = _tool_of(error) or self._name
                 error.add_note(_RAISED_BY + self._name)
             raise
 
@@ -298,20 +304,36 @@ def tool_failure(error: BaseException) -> Rejected | None:
     A retry could not call that tool again. It would wait for an operator, and block the whole conversation.
     """
     for cause in errors_in(error):
-        for note in getattr(cause, "__notes__", ()):
-            if note.startswith(_RAISED_BY):
-                tool = note.removeprefix(_RAISED_BY)
-                log.warning(
-                    "agent %s: tool %a has failed, so the message is rejected", current().self_id, tool, exc_info=cause
-                )
-                return repairable(f"tool {tool} has failed with {describe(cause)}", tool=tool)
+        if tool := _tool_of(cause):
+            agent = current().self_id
+            log.warning("agent %s: tool %a has failed, so the message is rejected", agent, tool, exc_info=cause)
+            return repairable(f"tool {tool} has failed with {describe(cause)}", tool=tool)
     return None
 
 
 def is_tool_failure(error: BaseException) -> bool:
     """Whether `tool_failure` would reject the message for this error."""
-    notes = (note for cause in errors_in(error) for note in getattr(cause, "__notes__", ()))
-    return any(note.startswith(_RAISED_BY) for note in notes)
+    return any(map(_tool_of, errors_in(error)))
+
+
+def _tool_of(error: BaseException) -> str:
+    return vars(error).get(_FAILED_TOOL) or _tool_of_old_record(error)
+
+
+def _tool_of_old_record(error: BaseException) -> str:
+    """Below data format 8, an error was recorded with only the note."""
+    notes = getattr(error, "__notes__", ())
+    return next((note.removeprefix(_RAISED_BY) for note in notes if note.startswith(_RAISED_BY)), "")
+
+
+def unfinished_in(result: str) -> Unfinished:
+    """Read `TranscriptItem.unfinished` from a result that no tool is known to have returned.
+
+    A step's record and the lines of earlier releases have only the text that stands in for the missing result.
+    """
+    if result.startswith(UNKNOWN):
+        return "interrupted"
+    return "not-made" if result == NOT_MADE else ""
 
 
 def is_plain(function: object) -> bool:

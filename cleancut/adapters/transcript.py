@@ -29,14 +29,12 @@ from cleancut.adapters.late_results import OPEN_CALL, ReadResult
 from cleancut.adapters.messages import Attachment, Line, Say
 from cleancut.adapters.results import ToolResult, result_of, unchecked
 from cleancut.adapters.started_calls import MADE, StartedCall, with_inner_calls
-from cleancut.adapters.tools import UNKNOWN
+from cleancut.adapters.tools import NOT_MADE, UNKNOWN, unfinished_in
 from cleancut.adapters.turns import setting
 from participant import Context, NotDone, Restarted, Words, current
 from participant.state.fields import TURN_CONTEXT
 from protocol.following import item_id
 
-NOT_MADE: Final = "The call was not made, because the turn ended before it."
-"""The result that the model receives for a tool call that certainly had no effect."""
 WITHHELD: Final = "[This was withheld.]"
 """Stands for a blocked answer where the model needs some text."""
 RESULT_WITHHELD: Final = "The call was made. Its result is withheld."
@@ -70,6 +68,13 @@ class Call(Struct):
     shown: ToolResult | None = None
     """The result for a page. An empty text stands for `result`. It is set only once no hook can redact it."""
     needed_approval: bool = False
+    has_returned: bool = False
+    """The tool's function has returned, so its result is its own, whatever that says. A replay does not know this."""
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether it has no result, or only a text that stands in for one."""
+        return self.result is None or (not self.has_returned and bool(unfinished_in(self.result)))
 
     @property
     def acted(self) -> bool:
@@ -166,6 +171,12 @@ def _beyond_text(call: Call) -> ToolResult | None:
     if shown is not None and shown.text == call.outcome():
         shown = replace(shown, text="")
     return None if shown == ToolResult() else shown
+
+
+def _only_looks_unfinished(call: Call) -> bool:
+    """Whether the tool itself has returned the words that stand in for a missing result."""
+    text = (call.shown and call.shown.text) or call.result or ""
+    return call.has_returned and bool(unfinished_in(text))
 
 
 class Transcript(Struct):
@@ -435,7 +446,7 @@ class Transcript(Struct):
                 is_early = details is not None and call.shown is not None and bool(call.shown.text)
                 if closed or ((call.reported or is_early) if live else call.result is not None):
                     lines.append(self._tool_line("result", call, name, call.outcome()))
-                    annotate_last(result=_beyond_text(call))
+                    annotate_last(result=_beyond_text(call), is_verbatim=_only_looks_unfinished(call))
         return lines
 
     def _tool_line(self, role: Literal["call", "result"], call: Call, call_id: str, text: str) -> Line:
@@ -489,7 +500,8 @@ class Transcript(Struct):
                 result = call.outcome()
                 if answer is answers[-1] and call.result is not None and not self._last_words():
                     result = _short(result, max(_RESULT_CHARS_MIN, _UNREAD_CHARS // len(answer.calls)))
-                calls.append(replace(call, result=result, reworded=result != call.result))
+                has_returned = call.has_returned and call.result is not None
+                calls.append(replace(call, result=result, reworded=result != call.result, has_returned=has_returned))
             closed.append(replace(answer, calls=calls))
         return [*closed, *self._last_words()]
 
@@ -557,6 +569,7 @@ def calling(call_id: str, tool: str, arguments: str, read: ReadResult = result_o
     if (call := transcript.find(call_id)) is None:
         transcript.entries.append(Answer("", [call := Call(call_id, tool, arguments)]))
     call.begun = True
+    call.has_returned = False
     call.inner = call.inner or Transcript(key=item_id(transcript.key, call_id), input=transcript.input)
     wake_followers()
     try:

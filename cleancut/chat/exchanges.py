@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from cleancut.adapters import NOT_MADE, UNKNOWN
+from cleancut.adapters import UNKNOWN
 from cleancut.adapters.browser_tools import WANTS_BROWSER
 from protocol.calls import chat_message_id
 from protocol.following import item_id
@@ -168,8 +168,8 @@ def exchanges_of(
 
 def _set_result(call: Part, result: TranscriptItem) -> None:
     # For the model, an interrupted call also lists the calls of its inner agents.
-    call.result = UNKNOWN if result.text.startswith(UNKNOWN) else result.text
-    call.failed = not result.declined and (result.failed or call.result in {UNKNOWN, NOT_MADE})
+    call.result = UNKNOWN if result.unfinished == "interrupted" else result.text
+    call.failed = not result.declined and (result.failed or bool(result.unfinished))
     call.declined = result.declined
     call.is_json = result.is_json
     call.events = result.events

@@ -12,7 +12,7 @@ from typing import Any, Final, Union, cast
 
 import agents
 
-from cleancut.adapters import NOT_MADE, UNKNOWN, Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
+from cleancut.adapters import Answer, Conversation, CutOff, Say, ToolRules, in_turn, refusal, verdict
 from cleancut.adapters.blocked import note_blocked
 from cleancut.adapters.browser_tools import browser_tools_of
 from cleancut.adapters.edge import Rejects, check_rejects
@@ -103,11 +103,11 @@ def _closed(answers: list[Answer], durable: Run) -> list[dict[str, Any]]:
             output = durable.answers[int(answer.id)][0]
             if not (answer.text or answer.was_accepted):  # its text was withdrawn, or never checked
                 output = [item for item in output if item["type"] != "message"]
-            results = {call.id: call.result or "" for call in answer.calls}
+            calls = {call.id: call for call in answer.calls}
             items.extend(item for item in output if item["type"] != "mcp_approval_request")
             for call in (item for item in output if waits(item, output)):
-                text = results[call["call_id"]]
-                items.append(output_for(call, text, ended=not text.startswith((UNKNOWN, NOT_MADE))))
+                closed = calls[call["call_id"]]
+                items.append(output_for(call, closed.outcome(), ended=not closed.is_unfinished))
     return with_edits(items, durable.edits)
 
 

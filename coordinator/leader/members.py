@@ -87,6 +87,7 @@ if TYPE_CHECKING:
     from protocol.control.tasks import TaskControl
 
     Where = Callable[[str, Instant], tuple[int, tuple[WaitingNote, ...], int]]
+    from coordinator.ledger.commands import Loss
 
 _HEAD_BYTES = 256
 """The most that id, term and numbers add to the measured size of a command."""
@@ -613,9 +614,11 @@ class Members:
         suspect_ns = None if context.ledger.policy.recovery == "off" else min(SUSPECT_NS, lease_ns)
         for lease in context.leases.silent(now, suspect_ns):
             gone = f"disconnected ({lease.disconnect_reason or 'no reason given'})"
-            how = "silent" if lease.connection is not None else gone
+            is_connected = lease.connection is not None
+            how = "silent" if is_connected else gone
             silent_ns = now - lease.heard_at
-            self._mark_lost(lease, f"{how} for {silent_ns / 1e9:.1f} s; its lease is {lease_ns / 1e9:.1f} s", now)
+            cause = f"{how} for {silent_ns / 1e9:.1f} s; its lease is {lease_ns / 1e9:.1f} s"
+            self._mark_lost(lease, cause, now, loss="silent" if is_connected else "")
         accept_ns = max(TOPOLOGY_ACCEPT_NS, lease_ns)
         if now - context.leases.topology_since > accept_ns:
             version = context.ledger.state.topology.version
@@ -631,8 +634,11 @@ class Members:
     def run_probes(self, now: Instant) -> None:
         """Probe the addresses of participants whose connection has closed, and evict workers that are unfit."""
         self._prober.start_due(now)
-        for lease, cause in (*self._fitness.check(now), *self._reachability.check(now)):
+        unfit, cut_off = [*self._fitness.check(now)], [*self._reachability.check(now)]
+        for lease, cause in unfit:
             self._mark_lost(lease, cause, now)
+        for lease, cause in cut_off:
+            self._mark_lost(lease, cause, now, loss="cut-off")
 
     def probed(self, event: Probed, now: Instant) -> None:
         """An address was probed: a participant that does not listen there any more is lost."""
@@ -666,7 +672,7 @@ class Members:
             cause = f"its disk has lost what it had synced: {message.cause}"
             self._mark_lost(peer, cause, now, damaged=True)
 
-    def _mark_lost(self, lease: Lease, cause: str, now: Instant, *, damaged: bool = False) -> None:
+    def _mark_lost(self, lease: Lease, cause: str, now: Instant, *, damaged: bool = False, loss: Loss = "") -> None:
         context = self._context
         if context.proposals.busy("mark-lost", str(lease.session)) or context.proposals.full:
             return  # `expire_leases` finds it again
@@ -681,6 +687,7 @@ class Members:
                 session=lease.session,
                 cause=sentence(cause),
                 damaged=damaged,
+                loss=loss or msgspec.UNSET,
                 epoch=epoch,
                 waiting=waiting,
                 waiting_count=count,

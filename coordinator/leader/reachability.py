@@ -141,7 +141,7 @@ class Reachability:
 
     def _why_not_back(self, name: str) -> str:
         known = self._context.ledger.state.participants.get(name)
-        if known is None or not known.cordoned or known.cause != _CUT_OFF:
+        if known is None or not known.cordoned or known.loss != "cut-off":
             return ""
         return f"{name} {_CUT_OFF}. It joins when they have moved, or after `cleancut participants undrain {name}`"
 

@@ -657,6 +657,7 @@ class Rollbacks:
                 epoch=epoch,
                 membership=state.membership,
                 cause=sentence(cause + back),
+                in_place_of=wanted if back else UNSET,
                 automatic=request is None,
                 fences=self._fences,
                 newest=wanted if request is None or request.epoch is None else None,

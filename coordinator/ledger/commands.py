@@ -243,6 +243,10 @@ class WaitingNote(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """The total number of such channels."""
 
 
+Loss: TypeAlias = Literal["", "silent", "cut-off"]
+"""``silent``: it stopped answering with its connection open. ``cut-off``: it was drained, and reached no peer."""
+
+
 class MarkLostCommand(CommandBase, frozen=True, kw_only=True, tag="mark-lost"):
     """End a failed session. The same entry aborts its unsealed epochs."""
 
@@ -256,6 +260,7 @@ class MarkLostCommand(CommandBase, frozen=True, kw_only=True, tag="mark-lost"):
     waiting: Annotated[tuple[WaitingNote, ...], msgspec.Meta(max_length=WAITING_NOTES_MAX)] = ()
     """The progress of the unreported members, starting with the lost one."""
     waiting_count: Count = 0
+    loss: Loss | msgspec.UnsetType = msgspec.UNSET
 
 
 class DismissCommand(MarkLostCommand, frozen=True, kw_only=True, tag="dismiss"):
@@ -545,6 +550,8 @@ class RollbackCommand(CommandBase, frozen=True, kw_only=True, tag="rollback"):
     """No participant is running. The incarnation ends now, and the restore happens once participants start."""
     even: bool | msgspec.UnsetType = msgspec.UNSET
     """See `TopologyCommand.even`."""
+    in_place_of: Count | msgspec.UnsetType = msgspec.UNSET
+    """The newer epoch that is passed over because it is damaged."""
 
 
 class FenceCommand(CommandBase, frozen=True, kw_only=True, tag="fence"):
@@ -870,7 +877,9 @@ def version_of(command: Command) -> int:
         return CODES
     if isinstance(command, AdoptCommand) and command.cancel:
         return CODES
-    if isinstance(command, RollbackCommand) and command.through:
+    if isinstance(command, MarkLostCommand) and command.loss is not msgspec.UNSET:
+        return CODES
+    if isinstance(command, RollbackCommand) and (command.through or command.in_place_of is not msgspec.UNSET):
         return CODES
     if isinstance(command, ConfigureCommand) and command.policy.full_every_ns:
         return FULL_EPOCHS

@@ -533,6 +533,7 @@ class Ledger:
         )
         if had_agents or not record.agentless or not self.rollbacks.continue_without(record.id, command.at):
             return self._mark_lost(command)
+        record.stored_loss = command.loss
         self.participants.dismiss(record, command.cause, command.at)
         return yes(
             participant=record.id,
@@ -560,6 +561,7 @@ class Ledger:
         if isinstance(record, dict):
             return record
         record.damaged = command.damaged
+        record.stored_loss = command.loss
         self.participants.end_session(record, LOST, command.cause, command.at)
         return yes(participant=record.id, aborted=self.epochs.abort_for_loss(record, command))
 

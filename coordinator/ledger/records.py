@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from coordinator.ledger.commands import Purpose, WaitingNote
+from coordinator.ledger.commands import Loss, Purpose, WaitingNote
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT, KEEP_ALL, Retention
 from protocol.control.catalogs import Catalog
@@ -139,6 +139,12 @@ class ParticipantRecord(msgspec.Struct, kw_only=True):
     """It has an input log and no agents. After a crash, no other participant resends that input."""
     strict: bool | msgspec.UnsetType = msgspec.UNSET
     """Unused. Stored records have it, and unknown fields are refused."""
+    stored_loss: Loss | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def loss(self) -> Loss:
+        """How it was lost, where code needs to know."""
+        return self.stored_loss or _loss_of_old_record(self.cause)
 
     @property
     def has_handed_over(self) -> bool:
@@ -244,6 +250,13 @@ class TopologyRecord(msgspec.Struct, kw_only=True):
 
 FULL_PREFIX: Final = "full epoch: "
 """Starts the reason of a full epoch."""
+
+
+def _loss_of_old_record(cause: str) -> Loss:
+    """Below data format 8, the ledger stored how a participant was lost only in its cause."""
+    if cause.startswith("silent"):
+        return "silent"
+    return "cut-off" if cause == "was drained, and could not reach its peers to hand its agents over" else ""
 
 
 def _purpose_of_old_record(reason: str) -> Purpose:
@@ -419,6 +432,8 @@ class RollbackRecord(msgspec.Struct, kw_only=True):
     """The error message."""
     damage: PackDamage | None = None
     """Always None below data format 8. Then the next older epoch is tried, and reports the damage again."""
+    in_place_of: int | msgspec.UnsetType = msgspec.UNSET
+    """See `RollbackCommand.in_place_of`."""
 
     @property
     def running(self) -> bool:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from coordinator.ledger.lineage import Lineage
@@ -324,6 +325,7 @@ def _take_members(state: LedgerState, base: EpochRecord, rows: Collection[Manife
             record.forgotten = False
         record.state = LOST
         record.cause = _CAUSE
+        record.stored_loss = UNSET
         record.agents = row.agents
         record.shards = row.shards or NO_SHARDS
         record.hosts = tuple(sorted({*record.hosts, *record.shards.kinds}))

@@ -132,6 +132,7 @@ class Rollbacks:
             manifest="" if base is None else base.manifest,
             cause=command.cause,
             automatic=command.automatic,
+            in_place_of=command.in_place_of,
             state=initial_state,
             terms=(command.term,),
             topology=state.topology.version,

@@ -346,8 +346,7 @@ class Client(UndoMethods):
             response = await self._backend.answer(token, encoded, enum_values(value), timeout)
         except Refused as error:
             if error.code == "bad-value" and len(token) <= 64:  # of a longer token, the route refuses that
-                problem = str(error).partition("cannot be saved: ")[2] or str(error)
-                raise Unsavable("", "answer", type_name(value), problem) from None
+                raise Unsavable("", "answer", type_name(value), error.problem or str(error)) from None
             if error.code not in {"answered-before", "expired"}:
                 raise
             return AnswerResult.LATE if error.code == "expired" else AnswerResult.DUPLICATE

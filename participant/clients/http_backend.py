@@ -223,8 +223,7 @@ class HttpBackend:
             return await self.link.ask("POST", path, body=msgspec.to_builtins(query), brief=True)
         except Refused as error:
             if error.code == "bad-value":
-                setting, _, problem = str(error).partition(": ")
-                raise ConfigError(setting, problem) from None
+                raise ConfigError(error.setting or "query", error.problem or str(error)) from None
             if error.code not in {NOT_REACHED, UNKNOWN_OUTCOME} or self._without_worker is None:
                 raise
             unreached = error

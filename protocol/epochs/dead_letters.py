@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from protocol.calls import LetterCause, cause_of_old_record
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
 
@@ -26,3 +27,9 @@ class Letter(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Traceback of the last attempt, for display."""
     standing: tuple[str, ...] = ()
     """The actions of its unfinished sagas, last first. Dropping it leaves them uncompensated."""
+    stored_cause: LetterCause = ""
+
+    @property
+    def cause(self) -> LetterCause:
+        """`stored_cause`, also for an old record."""
+        return self.stored_cause or cause_of_old_record(self.reason)

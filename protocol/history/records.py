@@ -125,6 +125,8 @@ class Turn(msgspec.Struct, array_like=True, tag=TAG, gc=False):
     """In a note: the status that a workflow has just set."""
     substate: str = ""
     """One of `protocol.substates`, if its outcome does not imply it. Data formats before 8 lack it."""
+    is_blocked: bool = False
+    """Only in a live note: its agent handles no messages, and `reason` says why."""
 
     @property
     def began(self) -> int:

@@ -33,6 +33,8 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     expected: str = ""
     found: str = ""
     detail: str
+    errno: str = ""
+    """For ``unreadable``: the name of the system's error, such as ``EIO``."""
 
     def __str__(self) -> str:
         """Format the kind, location and detail as one line."""
@@ -83,6 +85,7 @@ class Findings:
         channel: str = "",
         expected: object = "",
         found: object = "",
+        errno: str = "",
     ) -> None:
         """Record a finding."""
         self.findings.append(
@@ -94,6 +97,7 @@ class Findings:
                 expected=str(expected),
                 found=str(found),
                 detail=detail,
+                errno=errno,
             )
         )
         if len(self.findings) >= self._max:
@@ -113,6 +117,7 @@ class Findings:
             place: What is read, for the detail.
         """
         prefix = f"{place}: " if place else ""
+        errno = ""
         try:
             try:
                 return read()
@@ -130,9 +135,9 @@ class Findings:
             kind = "manifest"
             detail = str(error)
         except StoreError as error:
-            kind = "unreadable"
-            detail = f"{error.errno_name}: {error.reason}" if error.errno_name else error.reason
-        self.add(kind, prefix + detail, key=key, participant=participant, channel=channel)
+            kind, errno = "unreadable", error.errno_name or ""
+            detail = f"{errno}: {error.reason}" if errno else error.reason
+        self.add(kind, prefix + detail, key=key, participant=participant, channel=channel, errno=errno)
         return None
 
     def count(self, name: str, more: int = 0) -> None:

@@ -178,7 +178,7 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
         if wanted.all_running:
             tasks += reader.running(msgspec.structs.replace(wanted, before=tasks[-1].place), present)
     live = {turn_key(note): note for note in present}
-    blocked = {note.message.origin: note for note in present if note.reason.startswith(QUEUED)}
+    blocked = {note.message.origin: note for note in present if note.is_blocked}
     held = {note.message.origin: note for note in present if note.substate == substates.HELD}
     tasks = [_with_live_cause(task, live, blocked, held) for task in tasks]
     rows = [_row(task, wanted.overrides.get(task.token, task.state), reader) for task in tasks]

@@ -22,29 +22,21 @@ PACKAGES = ("cleancut", "coordinator", "participant", "protocol")
 
 OWN = {
     "An earlier release has stored or sent only the sentence. It is mapped here.": {
+        "cleancut.adapters.tools:_tool_of_old_record",
+        "coordinator.ledger.records:_loss_of_old_record",
         "coordinator.ledger.records:_purpose_of_old_record",
         "participant.runtime.network.connection.client:_refused",
+        "protocol.calls:cause_of_old_record",
         "protocol.epochs.journal:state_of_old_record",
         "protocol.history.records:had_no_effect",
     },
-    "A stored format has only these fixed words as its mark, so they must not change.": {
-        "cleancut.adapters.tools:is_tool_failure",
-        "cleancut.adapters.tools:tool_failure",
-        "cleancut.chat.exchanges:_set_result",
-        "cleancut.openai_agents.conversation:_closed",
-        "coordinator.leader.reachability:_why_not_back",
-        "coordinator.runtime.api.views:replaced",
-        "participant.agents.calls.answers:failure_message",
-        "participant.agents.mailbox.cancelling:has_cleaned_up",
-        "participant.agents.versions.policy:should_retry",
-        "protocol.calls:awaits_code",
-        "protocol.offline.tasks:list_tasks",
+    "Likewise, and the rule `tell` records these words as a step's result. What a tool has returned is exempt.": {
+        "cleancut.adapters.tools:unfinished_in",
     },
-    "A public document or a log has no field for it, and the match only chooses how a result is reported.": {
-        "coordinator.cli.commands.epochs.restore:_print_result",
-        "coordinator.cli.commands.storage.store_check:check",
-        "participant.clients.client:answer",
-        "participant.clients.http_backend:_read_epoch",
+    "It is one of three stored codes of a mark, and happens to have two words. Nobody is shown it.": {
+        "participant.agents.mailbox.cancelling:has_cleaned_up",
+    },
+    "The failure comes as a line of the checked program's log, and the match only chooses the advice.": {
         "participant.testing.check.run:of_copy",
     },
     "The sentence is the subject: an operator's filter --why, and the check of a store's messages.": {

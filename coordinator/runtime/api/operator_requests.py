@@ -443,9 +443,9 @@ def document_of(record: ParticipantRecord, answer: Consulted) -> dict[str, Any]:
         ledger-failed: The effect ledger has failed.
     """
     if answer.code:
-        raise ApiError(
-            _STATUS_OF.get(answer.code, 409), answer.code, answer.sentence or answer.code, _HINT_OF.get(answer.code, "")
-        )
+        status, hint = _STATUS_OF.get(answer.code, 409), _HINT_OF.get(answer.code, "")
+        details = {"problem": answer.problem} if answer.problem else None
+        raise ApiError(status, answer.code, answer.sentence or answer.code, hint, details=details)
     document = _document(answer)
     if document is None:
         raise ApiError(502, "odd-answer", f"the response from {record.id} is not a JSON object")

@@ -343,6 +343,7 @@ def rollback(record: RollbackRecord) -> dict[str, Any]:
         "epoch": record.epoch,  # the target epoch; 0: the initial state
         "state": record.state,  # fencing, restoring, done, failed or superseded
         "cause": record.cause,  # description
+        "in_place_of": record.in_place_of or None,  # the newer epoch that was passed over because it is damaged
         "automatic": record.automatic,  # whether recovery started it, rather than an operator
         "topology": record.topology,  # version of its topology
         "terms": list(record.terms),  # of all leaders that had it
@@ -456,7 +457,7 @@ def replaced(record: ParticipantRecord) -> dict[str, Any]:
         "lost_at_ms": milliseconds(record.ended_at),  # wall-clock time
         "cause": record.cause,  # why it is lost
         # whether it went silent with its connection open, as in a network partition
-        "may_run": record.cause.startswith("silent"),
+        "may_run": record.loss == "silent",
         # whether input that it has acknowledged may be only in its own log, which no other host replays
         "may_hold_input": bool(record.relays_input) or (record.lost_as_member and not record.shared_log),
     }

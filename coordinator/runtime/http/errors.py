@@ -122,7 +122,7 @@ def as_api_error(error: Exception) -> ApiError | None:
         case LimitExceeded():
             return ApiError(429, "limit", str(error))
         case ConfigError():
-            return ApiError(400, "bad-value", str(error))
+            return ApiError(400, "bad-value", str(error), details={"setting": error.setting, "problem": error.problem})
         case WireError():
             return ApiError(400, "malformed", str(error))
         case UnknownAgent():

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from participant.agents.context import Context
     from participant.agents.hosting.interface import MailboxHost
+    from protocol.calls import LetterCause
 
 FORGOTTEN: Final = "it was forgotten, with all its messages"
 """The failure reason of a call that was dropped, without a dead letter, because its agent was deleted."""
@@ -124,20 +125,20 @@ def is_withdrawn(note: CallNote) -> bool:
     return _WITHDRAWN in vars(decode_error(note.answer.error))
 
 
-def failure_message(target: str, request: bytes, reason: str, *, read: bool = False) -> str:
+def failure_message(target: str, request: bytes, reason: str, *, read: bool = False, cause: LetterCause = "") -> str:
     """The error message for the caller of a request that failed."""
     if read:
         return f"{target} cannot be read: {reason}"
     if reason == CANCELLED:
         return f"the call of {target} was cancelled"
-    if reason == FORGOTTEN:
+    if cause == "forgotten":
         return f"the call to {target} failed: {reason}"
     return f"the call to {target} failed: {reason}. {_advise_retry(request)}"
 
 
 def describe_failure(target: str, answer: Answer) -> str:
     """Like `failure_message`, for the answer that a calling agent has got."""
-    message = failure_message(target, answer.request, answer.reason, read=answer.read)
+    message = failure_message(target, answer.request, answer.reason, read=answer.read, cause=answer.cause)
     return after_drop(message, answer.request) if answer.dropped else message
 
 

@@ -28,7 +28,6 @@ from protocol.calls import (
     REJECTED,
     SIGNAL,
     Answer,
-    awaits_code,
     decode_answer,
     decode_note,
 )
@@ -238,7 +237,7 @@ def _answered(entry: FinishedStep, answer: Answer) -> FinishedStep:
 
 
 def _note_if_set_aside(host: AgentHost, notice: Answer) -> None:
-    if not awaits_code(notice.reason):
+    if notice.cause != "awaits-code":
         return
     position = CALL, notice.to, 0, notice.request
     for journal in host.journals.values():

@@ -15,6 +15,7 @@ from blake3 import blake3
 from participant.agents.failures.retry_after import retry_after_ns
 from participant.agents.sagas.stored import standing_names
 from participant.state.strict import StrictError
+from protocol.calls import LetterCause
 from protocol.control.alerts import one_line
 from protocol.envelope import Envelope
 from protocol.epochs.journal import FinishedStep
@@ -161,6 +162,8 @@ class DeadLettered(Plain, frozen=True, kw_only=True):
     """The last attempt's traceback, without Cleancut's own frames. Empty if no handler raised."""
     is_incurable: bool = False
     """Internal: see `participant.agents.endings.incurable`."""
+    cause: LetterCause = ""
+    """Internal: see `protocol.calls.LetterCause`."""
 
     @property
     def id(self) -> str:

@@ -23,7 +23,7 @@ import msgspec
 
 from participant.agents.messaging.messages import RESERVED_PREFIX
 from participant.agents.scheduling.timers import is_tick
-from protocol.calls import CALL, CHILD, UNDO_PREFIX, awaits_code, decode_note
+from protocol.calls import CALL, CHILD, UNDO_PREFIX, decode_note
 from protocol.envelope import OUTSIDE
 from protocol.epochs.journal import CANCEL, FinishedStep, Position
 from protocol.errors import Refused
@@ -88,7 +88,7 @@ def mark_failed_child(letters: DeadLetterQueue, request: Envelope, *, is_workflo
     """Mark the dead letter of a cancelled child, or of a call that awaits its code, so that a retry only cleans up."""
     for identity, commits in _decode_request(request.body):
         letter = letters.get(identity)
-        if letter is None or not (is_workflow or awaits_code(letter.reason)):
+        if letter is None or not (is_workflow or letter.cause == "awaits-code"):
             continue
         if not any(step.kind == CANCEL for step in letter.steps):
             mark = new_mark(letter.message.turn_id, commits, request.source)

@@ -37,7 +37,7 @@ from participant.state.encoding.ambiguity import read_by
 from participant.state.encoding.unknown_fields import listed
 from participant.state.fields import TURN_CONTEXT
 from protocol import checks
-from protocol.calls import AWAITS_CODE, UNDO_PREFIX
+from protocol.calls import UNDO_PREFIX
 from protocol.epochs.contents import decode_value
 from protocol.errors import ObjectCorrupt, UndecodableMessage, describe
 from protocol.limits import ROLLOUT_GRACE_NS
@@ -56,10 +56,9 @@ if TYPE_CHECKING:
     from protocol.epochs.dead_letters import Letter
 
     FieldCheck = Callable[[Sequence[UnknownField]], None]
+    from protocol.calls import LetterCause
 
 
-_UNDONE: Final = "the rollout was undone: "
-"""Begins the reason of a dead letter that newer code retries. It is stored, so it must not change."""
 _OF_EVERY_WORKFLOW: Final = "workflow.Describe"
 """A kind that handles this message is a workflow."""
 
@@ -84,7 +83,7 @@ class Mismatch(NamedTuple):
             return f"{self.problem}. It is held until then, or until `cleancut turns accept` or `cleancut turns end`"
         if self.in_rollout:
             return f"{self.problem}; it is held for the version of the code that can read it"
-        return f"{_UNDONE}{self.problem}; deploy the version that can read it"
+        return f"the rollout was undone: {self.problem}; deploy the version that can read it"
 
 
 class Hold(NamedTuple):
@@ -260,11 +259,11 @@ class MessageVersions:
             later.is_call or not self.mismatch(later.target, later.type, later.version, later.body) for later in behind
         )
 
-    def refusal(self, message: Envelope, mismatch: Mismatch) -> str:
-        """The reason for the dead letter of a held message that blocks work."""
+    def refusal(self, message: Envelope, mismatch: Mismatch) -> tuple[str, LetterCause]:
+        """The reason and the cause for the dead letter of a held message that blocks work."""
         if message.is_call and self._is_workflow(message.source.partition("/")[0]):
-            return AWAITS_CODE + mismatch.reason
-        return mismatch.reason
+            return f"a workflow waits for this call, and {mismatch.reason}", "awaits-code"
+        return mismatch.reason, "undone-rollout"
 
     def _is_workflow(self, kind: str) -> bool:
         # The caller may belong to another program.
@@ -278,7 +277,7 @@ class MessageVersions:
         """
         message = letter.message
         has_caller = message.is_call and not message.is_child_start
-        if not letter.reason.startswith(AWAITS_CODE if has_caller else _UNDONE):
+        if letter.cause != ("awaits-code" if has_caller else "undone-rollout"):
             return False
         handled = self._handled_type((message.target.partition("/")[0], message.type, abs(message.version)))
         if handled is None or self.mismatch(message.target, message.type, message.version, message.body):

@@ -161,6 +161,7 @@ class _Unfinished(NamedTuple):
     took: int = 0
     receives: Sequence[Step] = ()
     substate: str = QUEUED
+    is_blocked: bool = False
 
 
 def _receives_of(host: AgentHost, message: Envelope) -> list[Step]:
@@ -844,7 +845,8 @@ class Recorder(Part):
             if message.version and message.origin and is_needed(message):
                 host = self._core.roster.get(message.target)
                 blockage = None if host is None else blockage_of(host)
-                running.append(_Unfinished(message, reason="" if blockage is None else blockage.reason))
+                reason = "" if blockage is None else blockage.reason
+                running.append(_Unfinished(message, reason=reason, is_blocked=blockage is not None))
                 if len(running) > RUNNING_LISTED_MAX:
                     break
             if count % _LISTED_AT_ONCE == 0:
@@ -863,12 +865,12 @@ class Recorder(Part):
         def encoded() -> tuple[list[Block], dict[bytes, int]]:
             blocks = _Buffer(TURNS)
             listed = {}
-            for message, first_name, reason, took, receives, substate in running[:RUNNING_LISTED_MAX]:
+            for message, first_name, reason, took, receives, substate, is_blocked in running[:RUNNING_LISTED_MAX]:
                 number = listed[message.turn_id] = before.get(message.turn_id, now - took // 1000)
                 note = replace(
                     self._note(message, "open", number), reason=reason, first_name=first_name, steps=[*receives]
                 )
-                note.substate = substate
+                note.substate, note.is_blocked = substate, is_blocked
                 if blocks.open.add(note, encode_turn(note)):
                     blocks.seal()
             return blocks.all(), listed
@@ -901,7 +903,9 @@ class Recorder(Part):
             # After a retry or a restart, only its first step shows how old the turn is.
             if began := next((step.began for step in host.journals.get(message.turn_id, {}).values() if step.began), 0):
                 took = max(took, self._wall(self._now()) - began)
-            yield _Unfinished(message, host.lineage, reason, took, _receives_of(host, message), substate)
+            yield _Unfinished(
+                message, host.lineage, reason, took, _receives_of(host, message), substate, is_blocked or host.stopped
+            )
 
     def _unfinished(self, origin: str, asleep: Iterable[AgentHost]) -> Iterator[bytes]:
         """Records for the turns of a task that run, or wait for their agent, an attempt or a decision."""

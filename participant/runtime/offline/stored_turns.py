@@ -314,11 +314,11 @@ class _OpenTurns:
             # As on a running program, only the list says what blocks a message.
             if turn.outcome == "open" and not self._origin:
                 if message.target in self._stopped_agents:
-                    turn.reason, turn.substate = blocked_by_stop(message.target), QUEUED
+                    turn.reason, turn.substate, turn.is_blocked = blocked_by_stop(message.target), QUEUED, True
                 elif any(step.in_doubt for step in steps):
                     parked_by[message.target] = message.origin
                 elif parked_by.get(message.target, message.origin) != message.origin:
-                    turn.reason, turn.substate = blocked_by_parking(message.target), QUEUED
+                    turn.reason, turn.substate, turn.is_blocked = blocked_by_parking(message.target), QUEUED, True
             yield turn if len(encode_turn(turn)) <= RECORD_BYTES_MAX else shortened(turn)[0]
 
     def _pages_of(self, turn: bytes) -> tuple[FinishedStep, ...]:

@@ -272,5 +272,5 @@ def _print_result(session: Session, document: Any) -> None:  # noqa: ANN401 - JS
     dropped = items(document, "dropped")
     if dropped:
         say(f"discarded, since no participant can host them: {', '.join(map(str, dropped))}")
-    if "in place of" in str(field(document, "cause")):
+    if field(document, "in_place_of"):
         say(f"because: {field(document, 'cause')}")

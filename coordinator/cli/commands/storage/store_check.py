@@ -80,7 +80,7 @@ def check(session: Session, *, deep: bool, store: str | None, cluster: str | Non
     (print_json if session.as_json else _print_report)(document)
     if not findings:
         return
-    if all(finding.kind == "unreadable" and not finding.detail.startswith("EIO") for finding in findings):
+    if all(finding.kind == "unreadable" and finding.errno != "EIO" for finding in findings):
         raise Failure(Exit.FAILED, "not everything could be read", "remove the cause, and check again", shown=True)
     hint = "`cleancut store copy BACKUP STORE --repair` repairs it from a copy; a rollback skips damaged epochs"
     if all(finding.key.startswith("history/") for finding in findings):

@@ -432,7 +432,9 @@ class ApiLink:
         if status == 401:
             self._endpoints = None  # The folder may have been recreated with a new secret.
         self._set_failure(reason if code == "overloaded" else "")
-        return Overloaded(reason) if code == "overloaded" else Refused(code, reason)
+        if code == "overloaded":
+            return Overloaded(reason)
+        return Refused(code, reason, problem=str(error.get("problem", "")), setting=str(error.get("setting", "")))
 
     def _set_failure(self, reason: str) -> None:
         """Record why an attempt has failed. The first failure after a success starts the clock of the warning."""

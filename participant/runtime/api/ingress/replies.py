@@ -459,7 +459,8 @@ class Replies(Part):
             if kept is not None and kept is not _IN_STORE:
                 outcomes[request] = kept
         outcomes |= {
-            request: Outcome(FAILED, reason=failure_message(host.id, request, FORGOTTEN)) for request in dropped
+            request: Outcome(FAILED, reason=failure_message(host.id, request, FORGOTTEN, cause="forgotten"))
+            for request in dropped
         }
         until = self._core.clock.now() + FORGOTTEN_REPLY_NS
         self._expire()

@@ -150,7 +150,9 @@ class Forgetting(Part):
             if (turn := turn or host.suspended_turn) is not None and self._steps is not None:
                 self._steps.closer.forgotten(host, turn)
             for message, data in calls:
-                letter = DeadLettered(agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0)
+                letter = DeadLettered(
+                    agent=host.id, message=message, data=data, reason=FORGOTTEN, attempts=0, at=0, cause="forgotten"
+                )
                 self._scheduler.calls.notices.dead_lettered(host, letter)
             self._replies.forgotten(host, [message.id for message, _ in calls], awaited_only=True)
         self._end(agent, host, dropped=dropped)

@@ -177,7 +177,7 @@ class OperatorAnswers:
                 asked, "ledger-unreachable", f"{self._participant} could not complete the request in time"
             )
         except Unsavable as error:
-            return self._refusal(asked, "bad-value", str(error))
+            return self._refusal(asked, "bad-value", str(error), error.problem)
         except Refused as error:
             return self._refusal(asked, error.code, str(error))
         except LimitExceeded as error:
@@ -193,8 +193,14 @@ class OperatorAnswers:
             )
         return Consulted(session=asked.session, request=asked.request, body=body)
 
-    def _refusal(self, request: Consult, code: str, sentence: str) -> Consulted:
-        return Consulted(session=request.session, request=request.request, code=code, sentence=sentence[:2_000])
+    def _refusal(self, request: Consult, code: str, sentence: str, problem: str = "") -> Consulted:
+        return Consulted(
+            session=request.session,
+            request=request.request,
+            code=code,
+            sentence=sentence[:2_000],
+            problem=problem[:2_000],
+        )
 
     async def _answer(self, request: ConsultRequest) -> dict[str, Any]:
         match request:

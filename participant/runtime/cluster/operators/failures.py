@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from participant.runtime.shared.core import Core
     from participant.runtime.shared.event_stream import EventStream
     from participant.workflows.agent import WorkflowAgent
+    from protocol.calls import LetterCause
     from protocol.control.operator_requests import ForgetMatching
     from protocol.envelope import Envelope
     from protocol.outputs.output import Output
@@ -155,6 +156,7 @@ class Failures(Part):
                 overtaken.with_field_digests(host, outcome.message, outcome.steps),
                 outcome.traceback,
                 outcome.standing,
+                outcome.cause,
             )
             if turn_log is not None:
                 turn_log.dead_lettered(letter)
@@ -197,9 +199,9 @@ class Failures(Part):
             reason = one_line(f"sink {output.sink} {verdict} this output: {reason}", REASON_CHARS_MAX)
             self.set_aside(host, message, reason)
 
-    def set_aside(self, host: AgentHost, message: Envelope, reason: str) -> None:
+    def set_aside(self, host: AgentHost, message: Envelope, reason: str, cause: LetterCause = "") -> None:
         """Keep a message that is in no mailbox as a dead letter."""
-        letter = Letter(message, reason, 0, read_clocks().wall, self._core.clock.now())
+        letter = Letter(message, reason, 0, read_clocks().wall, self._core.clock.now(), stored_cause=cause)
         self._log(UndeliveredRecord(host.id, letter))
         if host.history is not None:
             host.history.decided(host, message, "dead-letter", "", reason)
@@ -612,6 +614,7 @@ def dead_lettered(host: AgentHost, letter: Letter) -> DeadLettered:
         at=letter.instant,
         steps=letter.steps,
         traceback=letter.traceback,
+        cause=letter.cause,
     )
 
 

@@ -17,7 +17,6 @@ from protocol.calls import (
     ANSWER_TYPE,
     FAILING_TYPE,
     Answer,
-    awaits_code,
 )
 from protocol.control.alerts import one_line
 from protocol.envelope import OUTSIDE, Envelope
@@ -61,8 +60,10 @@ class FailureNotices:
             self._environment.ended(request.id)
             return
         reason = one_line(letter.reason, REASON_CHARS_MAX)
-        answer = Answer(request.id, request.type, reason=reason, incurable=letter.is_incurable)
-        kind = FAILING_TYPE if awaits_code(letter.reason) else ANSWER_TYPE
+        answer = Answer(
+            request.id, request.type, reason=reason, incurable=letter.is_incurable, stored_cause=letter.cause
+        )
+        kind = FAILING_TYPE if letter.cause == "awaits-code" else ANSWER_TYPE
         self._writer.write(host, None, [signal(host.id, request.source, kind, answer)])
 
     def dropping(self, host: AgentHost, letter: Letter) -> None:

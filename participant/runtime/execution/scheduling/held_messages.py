@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from participant.runtime.base.clock import Cancellable, Clock
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.runtime.execution.workflows.workflow_holds import WorkflowHolds
+    from protocol.calls import LetterCause
     from protocol.control.catalogs import CatalogStatus
     from protocol.envelope import Envelope
 
@@ -39,7 +40,7 @@ class HeldMessages(Part):
         versions: MessageVersions,
         scheduler: TurnScheduler,
         clock: Clock,
-        set_aside: Callable[[AgentHost, Envelope, str], None],
+        set_aside: Callable[[AgentHost, Envelope, str, LetterCause], None],
     ) -> None:
         self._versions = versions
         self._scheduler = scheduler
@@ -98,7 +99,7 @@ class HeldMessages(Part):
             host.version_hold = None
         mismatch = self._check(host) if self._versions.mixed else None
         if mismatch is not None and host.version_hold is None:
-            self._scheduler.refuse(host, self._versions.refusal(host.mailbox[0][0], mismatch))
+            self._scheduler.refuse(host, *self._versions.refusal(host.mailbox[0][0], mismatch))
         return mismatch is None
 
     def _check(self, host: AgentHost) -> Mismatch | None:

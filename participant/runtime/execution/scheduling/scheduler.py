@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.workflows.exchanges import Exchanges
     from participant.runtime.execution.workflows.workflow_holds import WorkflowHolds
     from participant.runtime.shared.user_code.hooks import Hooks
+    from protocol.calls import LetterCause
     from protocol.control.alerts import Alert
     from protocol.envelope import Envelope
     from protocol.ids import AgentId
@@ -519,9 +520,9 @@ class TurnScheduler(Part):
         self.queue.enqueue(self.queue.agents[agent])
         self._listener.wake()
 
-    def refuse(self, host: AgentHost, reason: str) -> None:
+    def refuse(self, host: AgentHost, reason: str, cause: LetterCause) -> None:
         """Give up on an agent's next message without a turn. See `AgentHost.refuse`."""
-        self._failures.not_handled(host, host.refuse(reason, 0, self._clock.now()))
+        self._failures.not_handled(host, host.refuse(reason, 0, self._clock.now(), cause))
 
     def abandon(self, host: AgentHost) -> None:
         """Interrupt an agent's running turn, if it has one. Its handler can start nothing more."""

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.scheduling.interfaces import TurnListener
     from participant.runtime.execution.scheduling.ready_queue import ReadyQueue
     from participant.runtime.execution.workflows.workflow_holds import WorkflowHolds
+    from protocol.calls import LetterCause
     from protocol.envelope import Envelope
     from protocol.epochs.journal import FinishedStep
 
@@ -121,11 +122,13 @@ class Exchanges:
                 sends.append(delivery_of(answer, message, host.id))
         self.write(host, entry, sends=sends)
 
-    def refuse(self, host: AgentHost, message: Envelope, reason: str) -> None:
+    def refuse(self, host: AgentHost, message: Envelope, reason: str, cause: LetterCause = "") -> None:
         """Turn a message into a dead letter, whether it is in the mailbox or was kept before the start."""
         data = remove_message(host, message.id)
         if data is None:
-            self._variables.copy().run(self.holds.set_aside, host, message, one_line(reason, REASON_CHARS_MAX))
+            self._variables.copy().run(self.holds.set_aside, host, message, one_line(reason, REASON_CHARS_MAX), cause)
             return
-        letter = DeadLettered(agent=host.id, message=message, data=data, reason=reason, attempts=0, at=self.now())
+        letter = DeadLettered(
+            agent=host.id, message=message, data=data, reason=reason, attempts=0, at=self.now(), cause=cause
+        )
         self._variables.copy().run(self._failures.not_handled, host, letter)

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from participant.runtime.execution.workflows.exchanges import Exchanges
     from participant.state.encoding.schema import Schema
     from participant.state.encoding.unknown_fields import UnknownField
+    from protocol.calls import LetterCause
     from protocol.envelope import Envelope
 
 _OWED_NS: Final = CALL_SECONDS * 1_000_000_000
@@ -307,11 +308,11 @@ class Receiver:
         if mismatch.in_rollout or not self._versions.blocks_work(message, others):
             await self._hold(mismatch, types)
         else:
-            self._refuse(message, self._versions.refusal(message, mismatch))
+            self._refuse(message, *self._versions.refusal(message, mismatch))
         return False
 
-    def _refuse(self, message: Envelope, reason: str) -> None:
-        self._exchanges.refuse(self._host, message, reason)
+    def _refuse(self, message: Envelope, reason: str, cause: LetterCause = "") -> None:
+        self._exchanges.refuse(self._host, message, reason, cause)
         if self._early.pop(message.id, None) is not None:
             self._exchanges.write(self._host, refusal_entry(message, self._context.turn_id, self._exchanges.wall()))
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from participant.agents.versions.policy import MessageVersions
     from participant.runtime.execution.scheduling.scheduler import TurnScheduler
     from participant.workflows.agent import WorkflowAgent
+    from protocol.calls import LetterCause
     from protocol.envelope import Envelope
 
 
@@ -48,7 +49,7 @@ class WorkflowHolds:
         versions: MessageVersions,
         scheduler: TurnScheduler,
         hold: Callable[[AgentHost, Hold], None],
-        set_aside: Callable[[AgentHost, Envelope, str], None],
+        set_aside: Callable[[AgentHost, Envelope, str, LetterCause], None],
     ) -> None:
         self.versions = versions
         self._scheduler = scheduler
@@ -103,7 +104,7 @@ class WorkflowHolds:
         elif mismatch.in_rollout or cast("WorkflowAgent", host.agent).outcome is None:
             self.hold(host, mismatch)  # also after an undone rollout, since all that is behind a start depends on it
         else:
-            scheduler.calls.exchanges().refuse(host, start, mismatch.reason)
+            scheduler.calls.exchanges().refuse(host, start, mismatch.reason, "undone-rollout")
         return False
 
     def warn_if_fields_ignored(self, consumed: Envelope) -> None:
