@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from participant.agents.replay.history import LIMIT, PAUSE
+from participant.agents.replay.timeouts import enclosing_lanes
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Container, Iterable, Mapping
@@ -46,6 +47,6 @@ def blocking_pauses(
     if own or only_own:
         return own
     unrecorded = [pause for pause in pauses if pause not in ahead]
-    ancestors = {lane[:index] for lane in behind for index, char in enumerate(lane) if char in "./ "}
+    ancestors = {outer for lane in behind for outer in enclosing_lanes(lane)}
     # Prefer the lanes that start the missing ones. But a lane may wait for any other, for example through a queue.
     return [pause for pause in unrecorded if pause[1] in ancestors] or unrecorded

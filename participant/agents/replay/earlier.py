@@ -160,17 +160,16 @@ def _describing(claim: RecordedCall, record: RecordedCall) -> RecordedCall:
 def begun_in(journal: Collection[FinishedStep], entries: Collection[Entry]) -> EarlierNestedCalls:
     """Summarize which steps earlier runs started inside each step, from the journal and the nested ledger entries."""
     pages = decode_pages(step.result for step in journal if step.kind == REPLAY_HISTORY)
+    calls = [(record.position[1], record.traits) for page in pages for record in page.calls]
+    calls += [(entry.name, decode_traits(entry.traits)) for entry in entries if entry.traits]
+    without_traits = [entry.name for entry in entries if not entry.traits]
     summary = EarlierNestedCalls()
-    calls = {(record.position[1], record.traits.repeatable) for page in pages for record in page.calls}
-    calls.update((entry.name, bool(entry.traits) and decode_traits(entry.traits).repeatable) for entry in entries)
-    for name, _ in calls:
+    for name in (*(name for name, _ in calls), *without_traits):
         summary.names.setdefault(step_around(name), set()).add(plain_name(name))
-    summary.lanes = {(record.position[1], record.traits.lane) for page in pages for record in page.calls}
-    summary.lanes.update((entry.name, decode_traits(entry.traits).lane) for entry in entries if entry.traits)
-    traits = [record.traits for page in pages for record in page.calls]
-    traits += [decode_traits(entry.traits) for entry in entries if entry.traits]
-    summary.has_legacy_records = not all(record.identity for record in traits)
-    summary.acts = {step_around(name) for name, repeatable in calls if not repeatable}
+    summary.lanes = {(name, traits.lane) for name, traits in calls}
+    summary.has_legacy_records = not all(traits.identity for _, traits in calls)
+    acting = [name for name, traits in calls if not traits.repeatable] + without_traits
+    summary.acts = set(map(step_around, acting))
     summary.has_called = any(step.kind == CALL for step in journal) or any(
         entry.notes.startswith(LAST_CALL) for entry in entries
     )

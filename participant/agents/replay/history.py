@@ -231,30 +231,21 @@ class Page(msgspec.Struct, array_like=True, frozen=True):
     """The requests that are sent again after a rollback, each with whether its callee keeps their former order."""
 
 
-class _Written:
+class _Written(msgspec.Struct, eq=False):
     """How much of the history has been written to one destination: the journal or the effect ledger."""
 
-    __slots__ = (
-        "actions",
-        "calls",
-        "events",
-        "failed_calls",
-        "lines",
-        "reads",
-        "repeated",
-        "requests",
-        "stale",
-        "times",
-    )
-
-    def __init__(self) -> None:
-        self.events = self.calls = self.times = self.reads = self.requests = self.lines = 0
-        self.stale = False
-        self.failed_calls: dict[Position, Step] = {}
-        """The failures that have not been written yet."""
-        self.actions: dict[Position, bytes] = {}
-        """Likewise for the actions of sagas."""
-        self.repeated: tuple[tuple[bytes, bool], ...] = ()
+    events: int = 0
+    calls: int = 0
+    times: int = 0
+    reads: int = 0
+    requests: int = 0
+    lines: int = 0
+    stale: bool = False
+    failed_calls: dict[Position, Step] = {}
+    """The failures that have not been written yet."""
+    actions: dict[Position, bytes] = {}
+    """Likewise for the actions of sagas."""
+    repeated: tuple[tuple[bytes, bool], ...] = ()
 
 
 class _Frozen(msgspec.Struct):
@@ -683,10 +674,7 @@ class ReplayHistory:
         self.due = True
 
     def _unwritten(self) -> _Written:
-        written = _Written()
-        written.failed_calls = {**self.failed_calls}
-        written.actions = {**self.actions}
-        return written
+        return _Written(failed_calls={**self.failed_calls}, actions={**self.actions})
 
     def _lengths(self) -> tuple[int, int, int, int]:
         return len((self._frozen or self).events), len(self.calls), len(self._timed), len(self.reads)
@@ -724,31 +712,26 @@ class ReplayHistory:
         return encode(page)
 
 
-def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
-    """The calls in the replay histories of a turn's journal, including those inside steps."""
-    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
+def _pages_in(journal: Iterable[FinishedStep]) -> list[Page]:
     try:
-        return [call for page in pages for call in decode_page(page).calls]
+        return [decode_page(entry.result) for entry in journal if entry.kind == REPLAY_HISTORY and entry.result]
     except msgspec.DecodeError:
         return []  # the run that reads this history logs the warning
 
 
+def calls_in(journal: Iterable[FinishedStep]) -> list[RecordedCall]:
+    """The calls in the replay histories of a turn's journal, including those inside steps."""
+    return [call for page in _pages_in(journal) for call in page.calls]
+
+
 def failed_calls_in(journal: Iterable[FinishedStep]) -> dict[Position, Step]:
     """The failures in the replay histories of a turn's journal."""
-    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
-    try:
-        return {position: step for page in pages for position, step in decode_page(page).failed_calls}
-    except msgspec.DecodeError:
-        return {}  # the run that reads this history logs the warning
+    return {position: step for page in _pages_in(journal) for position, step in page.failed_calls}
 
 
 def actions_in(journal: Iterable[FinishedStep]) -> dict[Position, bytes]:
     """The encoded actions of sagas in a turn's journal."""
-    pages = (entry.result for entry in journal if entry.kind == REPLAY_HISTORY and entry.result)
-    try:
-        return {position: action for page in pages for position, action in decode_page(page).actions}
-    except msgspec.DecodeError:
-        return {}  # the run that reads this history logs the warning
+    return {position: action for page in _pages_in(journal) for position, action in page.actions}
 
 
 def _items_after[T](items: dict[bytes, T], count: int) -> list[tuple[bytes, T]]:

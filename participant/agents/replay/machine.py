@@ -570,17 +570,11 @@ class ReplayMachine:
         for wait in waits:
             if wait.parks:
                 continue
-            if wait.position[0] in {PAUSE, LIMIT}:
-                if not self._count_timer(wait.position[1]):
-                    continue
-                has_rival = bool(self.calls) or has_unmatched or len(self.timers) > 1
-                is_race = has_rival or wait.position[0] == LIMIT
-            else:
+            if wait.position[0] not in {PAUSE, LIMIT}:
                 self._timers_since_call.clear()
-                # An unmatched call is open too, and may end first next time.
-                has_rival = len(self.calls) > 1 or has_unmatched
-                is_unpredictable = bool(wait.error) or wait.position is CANCELLATION or (wait.racy and wait.limited)
-                is_race = has_rival or is_unpredictable or (bool(self.timers) and self._races_with_timer(wait))
+            elif not self._count_timer(wait.position[1]):
+                continue
+            is_race = has_unmatched or self._is_race(wait)  # an unmatched call is open too, and may end first next time
             event = ReplayEvent(
                 wait.position, self.calls_started, raced=is_race, joins=joins, error=wait.error, seconds=wait.seconds
             )
@@ -603,6 +597,14 @@ class ReplayMachine:
         count = self._timers_since_call[lane] = self._timers_since_call.get(lane, 0) + 1
         return count <= PAUSES_RECORDED_MAX and len(self._history.events) < REPLAY_EVENTS_MAX
 
-    def _races_with_timer(self, call: Wait) -> bool:
+    def _is_race(self, wait: Wait) -> bool:
+        """Whether another run could see something else end first, or see this wait end differently."""
+        if wait.position[0] == LIMIT:
+            return True
+        if wait.position[0] == PAUSE:
+            return bool(self.calls) or len(self.timers) > 1
+        is_unpredictable = bool(wait.error) or wait.position is CANCELLATION or (wait.racy and wait.limited)
+        if len(self.calls) > 1 or is_unpredictable:
+            return True
         # A sleeping lane may reach its next step sooner in another run.
-        return call.racy or any(position[0] == PAUSE for position in self.timers)
+        return bool(self.timers) and (wait.racy or any(position[0] == PAUSE for position in self.timers))

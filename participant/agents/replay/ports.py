@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Protocol
 
+from participant.agents.replay.unreached import Past
 from participant.state.in_step import HandlerActivity
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Container
+    from collections.abc import Callable, Collection
 
     from participant.agents.context import Context
     from participant.agents.hosting.host import AgentHost
-    from participant.agents.replay.earlier import EarlierRuns
+    from participant.agents.replay.attempt import Attempt
     from participant.agents.replay.ends import End
     from participant.agents.replay.history import RecordedCall, ReplayHistory
-    from participant.agents.steps.matching import Matcher
     from participant.agents.steps.rules import Call, StepCall, TurnSteps
     from participant.effects.entries import Entry
     from protocol.epochs.journal import Position
@@ -76,7 +76,7 @@ class Run(Stoppable, Protocol):
         ...
 
     @property
-    def attempt(self) -> Errors:
+    def attempt(self) -> Attempt:
         """The errors that the handler has received."""
         ...
 
@@ -132,51 +132,15 @@ class Progress(HandlerActivity, Protocol):
         ...
 
 
-class Records(Protocol):
+class Records(Past, Protocol):
     """What the earlier runs of a turn have recorded."""
-
-    @property
-    def exist(self) -> bool:
-        """Whether an earlier run may have left records."""
-        ...
-
-    @property
-    def earlier(self) -> EarlierRuns:
-        """Their records, which must already be loaded."""
-        ...
-
-    @property
-    def matcher(self) -> Matcher:
-        """Matches this run's calls to theirs."""
-        ...
-
-    @property
-    def code_version(self) -> int:
-        """The version of the agent's own code."""
-        ...
 
     def code_version_of(self, call: Call) -> int:
         """The version of the agent's code together with the module of a step's function."""
         ...
 
-    def is_behind(self, calls_started: int) -> bool:
-        """Whether an earlier run has come further than this one."""
-        ...
-
     def has_unversioned_records(self) -> bool:
         """Whether some records do not name the version of the code that made them."""
-        ...
-
-
-class Errors(Protocol):
-    """The errors that a run has delivered to its handler."""
-
-    raised: list[tuple[Exception, Position]]
-    final: Container[Position]
-    """In a workflow, the errors that every retry replays."""
-
-    def fatal_events(self, error: BaseException, history: ReplayHistory) -> set[Position]:
-        """Return the calls and the timeout that have caused the error which ends the run."""
         ...
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Past(Protocol):
-    """What the earlier runs of a turn have recorded, compared with this run."""
+    """What the earlier runs of a turn have recorded, compared with this run. `RunRecords` documents it."""
 
     exist: bool
     history_digest: int

@@ -136,9 +136,7 @@ class RecordIndex:
         return self._all(("disputed", call.name))
 
     def _all(self, group: Hashable) -> Iterator[RecordedCall]:
-        return self._unmatched_in(self._queues.get(group))
-
-    def _unmatched_in(self, queue: deque[RecordedCall] | None) -> Iterator[RecordedCall]:
+        queue = self._queues.get(group)
         while queue and queue[0].position not in self.unmatched:
             queue.popleft()
         return (recorded for recorded in queue or () if recorded.position in self.unmatched)
