@@ -56,9 +56,9 @@ CutOff: TypeAlias = Literal["doubt", "tell", "repeat"]
 """What happens to an interrupted tool call. ``doubt``: the turn waits until an operator settles the step. ``tell``: the
 model gets `UNKNOWN` as the result. ``repeat``: the tool is called again."""
 UNKNOWN: Final = "The call was interrupted. It may or may not have taken effect: check before you repeat it."
+"""The result that the model receives for an interrupted tool call."""
 NOT_MADE: Final = "The call was not made, because the turn ended before it."
 """The result that the model receives for a tool call that certainly had no effect."""
-"""The result that the model receives for an interrupted tool call."""
 _READ_ONLY_MARKS: Final = frozenset({"readOnlyHint", "read_only_hint"})
 _IDEMPOTENT_MARKS: Final = frozenset({"idempotentHint", "idempotent_hint"})
 _RAISED_BY: Final = "raised by the tool "

@@ -21,6 +21,9 @@ from cleancut import (
     value,
 )
 from cleancut.adapters import NOT_MADE, UNKNOWN, Conversation, Transcript, calling, current_transcript, showing
+from cleancut.adapters.following import items_of
+from cleancut.adapters.tools import is_tool_failure, tool_step
+from cleancut.chat.exchanges import exchanges_of
 from cleancut.testing import Cluster
 from tests.support.waiting import until
 
@@ -144,6 +147,55 @@ def test_call_with_unknown_outcome_lists_its_inner_steps():
             inner.result = "paid"
     outer.begun = False
     assert outer.outcome() == f'{UNKNOWN}\nInside it, these calls were made:\npay({{"sum":5}}): paid'
+
+
+class Parrot(Conversation, kind="parrot"):
+    """Its first tool returns the message. The turn then ends during the second tool, and before the third."""
+
+    lacks_result = value(list[bool], default=[])
+
+    @handler
+    async def on_say(self, ctx: Context, say: Say) -> None:
+        async def remember(answers):
+            self.lacks_result = [call.is_unfinished for call in answers[0].calls]
+
+        async def echo():
+            return say.text
+
+        async with self.exchange(ctx, say, remember) as written:
+            written.answered("", [("1", "echo", "{}"), ("2", "pay", "{}"), ("3", "mail", "{}")])
+            with calling("1", "echo", "{}") as call:
+                call.result = await tool_step("echo", "1", "{}", echo)
+            with calling("2", "pay", "{}"):
+                raise Rejected("no")
+
+
+def results_on_page(lines, details):
+    (exchange,) = exchanges_of(items_of(lines, details, detailed=True), lambda _: True, lambda _: True)
+    return [(part.result, part.failed) for part in exchange.parts]
+
+
+@pytest.mark.parametrize("returned", ["paid", NOT_MADE, UNKNOWN, f"{UNKNOWN} So says the bank."])
+async def test_a_tool_that_returns_the_words_for_a_missing_result_has_not_failed(returned):
+    async with Cluster(hosts=[Parrot]) as cluster:
+        with pytest.raises(Rejected):
+            await cluster.call("parrot/ann", returned)
+        lines = await cluster.call("parrot/ann", History())
+        parrot = cluster["parrot/ann"]
+        assert results_on_page(lines, parrot.line_details) == [(returned, False), (UNKNOWN, True), (NOT_MADE, True)]
+        assert parrot.lacks_result == [False, True, True]
+
+
+def test_a_page_hides_the_inner_calls_of_an_interrupted_tool_in_the_lines_of_an_earlier_release():
+    lines = [Line("call", "{}", "delegate"), Line("result", f"{UNKNOWN}\npay({{}}): paid", "delegate")]
+    assert results_on_page(lines, {}) == [(UNKNOWN, True)]
+
+
+@pytest.mark.parametrize(("note", "expected"), [("raised by the tool pay", True), ("raised by a hook", False)])
+def test_the_error_of_a_tool_is_known_by_the_note_that_an_earlier_release_has_recorded(note, expected):
+    error = KeyError()
+    error.add_note(note)
+    assert is_tool_failure(error) is expected
 
 
 def test_only_the_model_gets_a_shorter_result_and_only_if_it_has_not_read_it():

@@ -74,7 +74,7 @@ def test_latest_continues_where_the_newest_is_damaged_and_says_so(ask: Cli, worl
     """The coordinators decide how far back, by their policy."""
     world.refuse("POST", "/v1/epochs/5/check", 422, "corrupt", "pack x is damaged")
     cause = "operator; epoch 3 in place of 5, 2 epochs and 20 s further back: pack x is damaged"
-    world.on("GET", "/v1/incarnations", {"incarnation": 2, "rollbacks": [{**DONE, "cause": cause}]})
+    world.on("GET", "/v1/incarnations", {"incarnation": 2, "rollbacks": [{**DONE, "cause": cause, "in_place_of": 5}]})
     ended = ask("epoch", "restore", "latest", "--yes")
     assert ended.code == 0, ended.err
     assert "pack x is damaged" in ended.err

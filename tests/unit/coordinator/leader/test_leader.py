@@ -125,6 +125,7 @@ def test_connected_participant_that_says_nothing_loses_its_lease_and_is_fenced()
     world.run(LEASE_NS / SECOND + 0.6)
     assert world.ledger.state.participants["b"].state == "lost"
     assert "silent for 3." in world.participants["b"].fenced
+    assert world.ledger.state.participants["b"].stored_loss == "silent"
     assert world.participants["b"].connection is None, "hung up on"
 
 

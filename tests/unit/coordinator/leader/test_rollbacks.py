@@ -374,6 +374,7 @@ def test_corrupt_newest_manifest_falls_back_and_says_how_far():
     record = world.ledger.state.rollback
     assert record.epoch == 1
     assert "epoch 1 in place of 2" in record.cause
+    assert record.in_place_of == 2
 
 
 def test_newest_manifest_that_cannot_be_read_now_is_waited_for_and_no_older_one_is_taken():
@@ -392,6 +393,7 @@ def test_newest_manifest_that_cannot_be_read_now_is_waited_for_and_no_older_one_
     world.run(until=recovered(world, 2))
     assert world.ledger.state.rollback.epoch == 2
     assert "in place of" not in world.ledger.state.rollback.cause
+    assert not world.ledger.state.rollback.in_place_of
 
 
 def test_part_that_a_participant_cannot_read_now_is_retried_from_the_same_epoch():

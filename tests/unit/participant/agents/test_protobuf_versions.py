@@ -7,7 +7,6 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from participant.agents.messaging.messages import MessageRegistry
-from participant.agents.versions.policy import Mismatch
 from protocol.envelope import Envelope
 from protocol.epochs.dead_letters import Letter
 from tests.unit.participant.agents.releases import TILL, Release, rollout
@@ -59,6 +58,6 @@ def test_a_protobuf_message_inside_a_record_is_compared():
 @pytest.mark.parametrize("contents", NEW_CONTENTS)
 def test_only_code_that_knows_all_of_a_message_retries_it_after_an_undone_rollout(contents):
     envelope = Envelope(bytes(16), TILL, TILL, *MessageRegistry().encode(NewRefund(**contents)))
-    letter = Letter(envelope, Mismatch("", in_rollout=False).reason, 0, 0)
+    letter = Letter(envelope, "any words", 0, 0, stored_cause="undone-rollout")
     assert not Release(OldRefund).versions.should_retry(letter)
     assert Release(NewRefund).versions.should_retry(letter)

@@ -388,6 +388,7 @@ def test_a_disk_that_fails_is_a_finding_with_its_errno(made):
     assert finding.kind == "unreadable"
     assert finding.key == pack_key(gone)
     assert finding.detail == "EIO: I/O error"
+    assert finding.errno == "EIO"
 
 
 def test_every_damaged_chunk_is_reported_with_pack_owner_and_place(made):

@@ -15,15 +15,19 @@ def check_of(log, name):
     return next((check for check in health.cluster_checks(status) if check["name"] == name), None)
 
 
-def replaced(cause):
+def replaced(cause, **fields):
     log = recovering("a", "b")
     log.ledger.state.participants["a"].address = "ws://10.0.0.1:7600"
-    log.do(MarkLostCommand, session=1, cause=cause)
+    log.do(MarkLostCommand, session=1, cause=cause, **fields)
     assert check_of(log, "replaced") is None, "it is still waited for"
     assert roll_back(log)["ok"]
     fence(log)
     assert restored(log, "b")["state"] == "done"
     return log
+
+
+def test_a_replaced_host_may_still_run_by_its_code_whatever_the_sentence():
+    assert "may still run" in check_of(replaced("it says nothing", loss="silent"), "replaced")["detail"]
 
 
 @pytest.mark.parametrize("end", ["comes back", "is forgotten"])
