@@ -383,5 +383,5 @@ async def _consult(member: Host, request: ConsultRequest, seconds: float | None)
     except TimeoutError:
         raise Refused(UNKNOWN_OUTCOME, f"no response after {seconds} s; it is safe to repeat the request") from None
     if response.code:
-        raise Refused(response.code, response.sentence, problem=response.problem)
+        raise Refused(response.code, response.sentence, problem=response.problem or "")
     return dict(json.loads(response.body))

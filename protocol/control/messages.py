@@ -381,7 +381,7 @@ class Consulted(Control, frozen=True, kw_only=True, tag="consulted"):
     ``settled-before`` or ``bad-value``.
     """
     sentence: str = ""
-    problem: str = ""
+    problem: str | msgspec.UnsetType = msgspec.UNSET
     """See `protocol.errors.Refused`."""
     body: bytes = b""
     """JSON object, at most `CONSULT_BYTES_MAX`."""

@@ -199,7 +199,7 @@ class OperatorAnswers:
             request=request.request,
             code=code,
             sentence=sentence[:2_000],
-            problem=problem[:2_000],
+            problem=problem[:2_000] or msgspec.UNSET,
         )
 
     async def _answer(self, request: ConsultRequest) -> dict[str, Any]:
