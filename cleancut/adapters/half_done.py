@@ -7,14 +7,16 @@ for that rest. It has no outcome until a person settles it, and has an alert mea
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from cleancut.adapters.turns import awaited
 from participant import Retry, current
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.write_offs import standing_effects
 from participant.effects.entries import plain_name
-from participant.runtime.execution.replay.run import existing_run
+
+if TYPE_CHECKING:
+    from participant.runtime.execution.replay.run import HandlerRun
 
 _OPTIONS: Final[dict[str, Any]] = {"idempotent": True, "retry": Retry(attempts=1)}
 """A replay may repeat the step, and its error does not end the attempt."""
@@ -32,7 +34,7 @@ async def _rest(advice: str, *, token: str) -> None:
 def half_done_step() -> str:
     """In a tool's step: return its name if a side effect of its own stands, and otherwise ""."""
     ctx = current()
-    run = existing_run(ctx)
+    run = cast("HandlerRun | None", ctx.run)
     step = None if run is None else run.step
     if step is None or not step.has_own_effect or not standing_effects(top_of(ctx), inside=step.nesting_id):
         return ""
