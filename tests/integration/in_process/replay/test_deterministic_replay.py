@@ -316,6 +316,44 @@ async def test_a_step_reached_earlier_in_replay_takes_no_other_steps_position(tm
     assert World.done == ["first", "other", "fallback"]
 
 
+@pytest.mark.parametrize(
+    "pauses",
+    [
+        [(30, 0), (0, 0), (0.01, 0)],
+        [(30, 0.01), (0, 0.01), (0.01, 0)],
+        [(0.01, 30), (0.01, 0), (0, 0.01)],
+        [(0, 30), (0, 0), (0.01, 0)],
+        [(30, 0), (0.01, 0), (0, 0)],
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize("how", ["from the log", "moved"])
+async def test_only_one_of_two_equal_payments_beats_a_timeout_whichever_task_asks_first(tmp_path, how, pauses):
+    """`pauses` has the sleeps of both tasks in each run. In the first only one pays, and later both reach the step."""
+    runs = iter(pauses)
+
+    async def twin(ctx, seconds):
+        await asyncio.sleep(seconds)
+        World.seen.append(await ctx.step(pay, "twin"))
+
+    async def body(_agent, ctx, _go):
+        await ctx.step(pay, "first")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(0.3):
+                await asyncio.gather(*(twin(ctx, seconds) for seconds in next(runs)))
+        World.seen.append(await ctx.step(pay, "fallback"))
+        return await ctx.ask("Ship?")
+
+    async with waiting_turn(tmp_path, body, how) as (cluster, again):
+        for count in (2, 3):
+            await again()
+            await until(lambda count=count: World.seen.count("receipt for fallback") == count)
+        await answer_all(cluster)
+        assert cluster["clerk/main"].results == ["True"]
+    assert World.done == ["first", "twin", "fallback"]
+    assert World.seen == ["receipt for twin", "receipt for fallback"] * 3
+
+
 @pytest.mark.parametrize("how", HOW)
 @pytest.mark.parametrize("why", ["a longer limit", "a pause before the fallback", "a reworded rival"])
 async def test_a_step_reached_earlier_and_abandoned_does_not_take_the_fallbacks_record(tmp_path, how, why):
