@@ -435,6 +435,7 @@ class Participant(Lifecycle, UndoMethods):
         Raises:
             TimeoutError: It took longer, and the participant is still a member. If it has stopped its agents already,
                 it leaves with the next epoch that commits.
+            Refused: Outside edits of a workspace cannot be saved, so the participant stays (``unsaved-edits``).
             SnapshotError: The participant has ended instead.
         """
         await self._drained_restart.wait()

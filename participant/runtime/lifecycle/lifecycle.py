@@ -328,7 +328,7 @@ class Lifecycle:
                 # A pause of the leader or a database failover can hide the coordinators for many seconds.
                 patient = bool(self.config.database or self.config.log)
                 await driver.departure.hand_over(
-                    seconds=seconds, drain=after_signal, last=not patient, lead_in=not after_signal
+                    seconds=seconds, drain=after_signal, exits=True, last=not patient, lead_in=not after_signal
                 )
 
     async def _terminate(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.steps.drain import Deadlines, deadlines
@@ -17,10 +17,11 @@ from participant.effects.coverage import is_shared
 from participant.effects.entries import State
 from participant.machine.events import EndSuspended, EpochWanted, LeaveRequested, SuspendRequested
 from participant.runtime.execution.steps.gate import Drain
+from protocol.errors import Refused
 from protocol.shards import NO_SHARDS, Shards
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping
+    from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 
     from participant.runtime.api.ingress.input_gate import InputGate
     from participant.runtime.execution.outputs import OutputDelivery
@@ -80,6 +81,7 @@ class Departure:
         self._drain: Drain | None = None
         """The drain of the handover in progress."""
         self._last = False
+        self._exits = False
         self._then: Callable[[], None] | None = None
         """See `hand_over`."""
         self._warns_of_suspended = False
@@ -109,18 +111,21 @@ class Departure:
         *,
         seconds: float,
         drain: bool,
+        exits: bool = False,
         last: bool = False,
         lead_in: bool = True,
         then: Callable[[], None] | None = None,
     ) -> None:
         """Leave, and keep the agents for their next host. See `Participant.leave`.
 
-        `last` means that the process exits regardless, so it gives up early if no coordinator is reachable.
+        `exits` means that the participant ends regardless, so keeping an agent with unsaved edits would save nothing.
+        `last` means that it also gives up early if no coordinator is reachable.
         `lead_in` is False after a signal, so that no further step starts.
         `then` is called in place of ending the participant. Since that one stays, it keeps its agents rather than
         interrupt a step or part them from their effect ledger.
         """
         self._then = then
+        self._exits = exits
         self._last = last
         self._warns_of_suspended = lead_in
         until = deadlines(asyncio.get_running_loop().time(), seconds, lead_in=lead_in)
@@ -156,12 +161,13 @@ class Departure:
             # A rollback restarts the agents, so they must then be drained again.
             while await self._until(lambda: self._settled() and not machine.suspending):
                 incarnation = machine.incarnation
-                if handle_messages and not self._scheduler.paused:
-                    await self._handle_messages(until.messages)
-                await self._finish_steps(drain, until.steps)
+                with self._saving_outside_edits():
+                    if handle_messages and not self._scheduler.paused:
+                        await self._handle_messages(until.messages)
+                    await self._finish_steps(drain, until.steps)
                 await self._until(lambda: not self._gate.open_queues, until.steps)
                 await self._until(self._strands_no_messages, until.steps)
-                await self.save_outside_edits(None, until.outputs)
+                await self._save_last_edits(until.outputs)
                 await self._file_agents(until.steps)
                 await self._release_outputs(until.outputs)
                 need_ledger = await self._need_ledger(until.outputs)
@@ -281,14 +287,36 @@ class Departure:
         """Whether a source's reader in these shards still has acknowledgements to finish."""
         return any(reader in shards for reader in self._gate.open_queues)
 
-    async def save_outside_edits(self, shards: Shards | None, deadline: float) -> None:
-        """Save external edits to the workspaces of these shards (None: all), so that they move with the agents."""
-        if (save := self._core.roster.save_outside_edits) is not None:
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await save(shards)
-            except TimeoutError:
-                log.warning("%s had no time to save all outside edits; they stay in its folders", self._core.id)
+    async def save_outside_edits(self, shards: Shards | None = None) -> dict[str, str]:
+        """Save external edits to the workspaces of these shards (None: all). Returns the failures by agent."""
+        save = self._core.roster.save_outside_edits
+        return {} if save is None else await save(shards)
+
+    @contextmanager
+    def _saving_outside_edits(self) -> Iterator[None]:
+        """Save edits while the turns are drained, since a slow step would leave only a second for that."""
+        if self._core.roster.save_outside_edits is None:
+            yield
+            return
+        saving = self._core.tasks.spawn(self.save_outside_edits(), name="save outside edits")
+        try:
+            yield
+        finally:
+            saving.cancel()
+
+    async def _save_last_edits(self, deadline: float) -> None:
+        """Save the remaining outside edits. Only a participant that exits gives its agents up without them."""
+        try:
+            async with asyncio.timeout_at(deadline if self._exits else None):
+                failures = await self.save_outside_edits()
+            problem = next(iter(failures.values()), "")
+        except TimeoutError:
+            problem = "there was no time to save all outside edits"
+        if not problem:
+            return
+        if not self._exits:
+            raise Refused("unsaved-edits", f"{self._core.id} keeps its agents: {problem}. Fix that, and try again")
+        log.error("%s: %s. Keep its workspace folders, which have the only copy", self._core.id, problem)
 
     async def _file_agents(self, deadline: float) -> None:
         if self._sleepers.crowded:

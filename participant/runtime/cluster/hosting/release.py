@@ -2,7 +2,8 @@
 
 Idle shards move first. If those are not enough, busy ones are drained (`participant.agents.steps.drain`), and each
 moves once its steps have finished. Rebalancing never interrupts a step: a shard stays if a step outlasts the grace
-period, or if it is *bound*, meaning that it needs this participant's local effect ledger. Others are tried later.
+period, or if it is *bound*, meaning that it needs this participant's local effect ledger. So does one whose
+workspaces have outside edits that cannot be saved. They are tried again later.
 
 A shard with a *carried* agent, whose state this code cannot decode, is also released once another member can run it.
 If the state version does not show who can, the shard is offered once after each change of hosts.
@@ -84,6 +85,8 @@ class ShardRelease(Part):
         self._warned = False
         self._ties: dict[str, str] = {}
         """Some agents that kept their shards here at the last attempt, each with the reason and the remedy."""
+        self._unsaved: dict[str, str] = {}
+        """Those whose outside edits could not be saved, each with the cause."""
 
     def entered(self, effect: EnterTopology) -> None:
         del effect
@@ -209,7 +212,7 @@ class ShardRelease(Part):
         scheduler.hold(chosen)
         await self._wait_queues_closed(chosen)
         await self._wait_idle(chosen)
-        await self._departure.save_outside_edits(chosen, asyncio.get_running_loop().time() + LEAVE_SECONDS)
+        chosen -= await self._with_unsaved_edits(chosen)
         chosen -= self._busy(chosen)
         scheduler.hold(chosen)
         scheduler.abandon_held()
@@ -225,6 +228,15 @@ class ShardRelease(Part):
             self._gone.clear()
             self._core.feed(ReleaseRequested(shards=chosen, shared_ledger=not self._departure.has_own_ledger))
             await self._gone.wait()
+
+    async def _with_unsaved_edits(self, shards: Shards) -> Shards:
+        """Save the outside edits of these shards, and return those whose next host would lack some."""
+        try:
+            async with asyncio.timeout(LEAVE_SECONDS):
+                self._unsaved = await self._departure.save_outside_edits(shards)
+        except TimeoutError:
+            return shards  # the next attempt continues with the rest
+        return Shards.around(self._unsaved)
 
     async def _wait_queues_closed(self, shards: Shards) -> None:
         """The next host would get the unacknowledged records again, and count those without a key twice."""
@@ -274,9 +286,10 @@ class ShardRelease(Part):
     def alerts(self) -> list[Alert]:
         """Name the agents that hold up a drain. An uneven share alone needs no operator."""
         machine = self._core.machine
-        if not self._ties or machine.topology is None:
+        ties = self._ties | self._unsaved
+        if not ties or machine.topology is None:
             return []
         if not any(member.id == self._core.id and member.cordoned for member in machine.topology.members):
             return []
         here = machine.router.shards
-        return [Alert(kind=TIED_AGENT, agent=agent, detail=why) for agent, why in self._ties.items() if agent in here]
+        return [Alert(kind=TIED_AGENT, agent=agent, detail=why) for agent, why in ties.items() if agent in here]

@@ -123,7 +123,7 @@ class OpenFolder:
         if self._coordinator is None or driver.lifetime.ended.is_set() or driver.machine.topology is None:
             return
         try:
-            await driver.departure.hand_over(seconds=seconds, drain=False)
+            await driver.departure.hand_over(seconds=seconds, drain=False, exits=True)
         except TimeoutError:
             log.warning("%s has no final epoch; the next start will run crash recovery", self._folder.path)
 
