@@ -653,6 +653,8 @@ class LedgerState(msgspec.Struct, kw_only=True):
     """Inputs that restores have skipped, oldest first."""
     expired_cancellations: dict[str, TaskControl] | msgspec.UnsetType = msgspec.UNSET
     """Former entries of `tasks`, whose work a kept epoch may still have."""
+    cancellations_lost_before: int | msgspec.UnsetType = msgspec.UNSET
+    """A restore of an earlier epoch than this may run a task whose cancellation is forgotten."""
     last_full_at: int | msgspec.UnsetType = msgspec.UNSET
     """`EpochRecord.started_at` of the last full epoch that committed while the policy scheduled them."""
     retired_kinds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET

@@ -2,7 +2,8 @@
 
 A cancellation is final. Its entry outlives the task, because a restore of an older epoch brings the messages back. An
 entry that controls no work at present expires after `TASK_CONTROL_KEPT_NS`, or earlier if the table is full.
-An expired cancellation frees its token, but returns with the restore of an epoch from before it, if there is room.
+An expired cancellation frees its token, but returns with the restore of an epoch from before it, even to a full table.
+Those are bounded too, so `LedgerState.cancellations_lost_before` says which epochs a restore must not go back to.
 
 `LedgerState.tasks` is replaced and never modified, so the leader detects a change by identity.
 """
@@ -43,8 +44,8 @@ def control_task(state: LedgerState, command: ControlTaskCommand | ControlTasksC
         inactive = sorted((control.at, token) for token, control in tasks.items() if _is_inactive(control))
         if len(inactive) < excess:
             return no("full", f"{TASK_CONTROLS_MAX} tasks are paused or being cancelled; resume or cancel paused ones")
-        for _, token in inactive[:excess]:
-            del tasks[token]
+        displaced = {token: tasks.pop(token) for _, token in inactive[:excess]}
+        _remember_cancellations(state, displaced)
     state.tasks = tasks
     return yes(changed=True)
 
@@ -84,7 +85,7 @@ def reopen_tasks(state: LedgerState) -> None:
     undone = {token: control for token, control in state.tasks.items() if control.ended_in > state.base}
     expired = state.expired_cancellations or {}
     returning = [token for token in expired if expired[token].ended_in > state.base and token not in state.tasks]
-    undone |= {token: expired[token] for token in sorted(returning)[: TASK_CONTROLS_MAX - len(state.tasks)]}
+    undone |= {token: expired[token] for token in sorted(returning)}
     if undone:
         state.tasks = state.tasks | {token: replace(control, ended_in=0) for token, control in undone.items()}
 
@@ -95,19 +96,22 @@ def expire_tasks(state: LedgerState, now: int) -> None:
     kept = {
         token: control for token, control in state.tasks.items() if control.at > oldest or not _is_inactive(control)
     }
-    expired = {token: control for token, control in state.tasks.items() if token not in kept and control.ended_in}
+    expired = {token: control for token, control in state.tasks.items() if token not in kept}
     _remember_cancellations(state, expired)
     if len(kept) < len(state.tasks):
         state.tasks = kept
 
 
 def _remember_cancellations(state: LedgerState, expired: dict[str, TaskControl]) -> None:
-    """Add expired cancellations, and drop those that ended before all kept epochs."""
-    known = (state.expired_cancellations or {}) | expired
+    """Add the cancellations among `expired`. Drop those that ended before all kept epochs, and any excess."""
+    known = (state.expired_cancellations or {}) | {token: entry for token, entry in expired.items() if entry.ended_in}
     needed = [(token, control) for token, control in known.items() if control.ended_in > state.horizon]
     # Sorted, because a coordinator that has loaded a snapshot may have another order.
     needed.sort(key=lambda entry: (-entry[1].ended_in, entry[0]))
-    state.expired_cancellations = dict(needed[:TASK_CONTROLS_MAX]) or UNSET
+    kept = dict(needed[:TASK_CONTROLS_MAX])
+    state.expired_cancellations = kept or UNSET
+    if dropped := [control.ended_in for token, control in known.items() if token not in kept]:
+        state.cancellations_lost_before = max(state.cancellations_lost_before or 0, *dropped)
 
 
 def _is_inactive(control: TaskControl) -> bool:

@@ -57,6 +57,8 @@ class InputExclusion(NamedTuple):
     """Input that has come since the preview is handled again, and does not refuse the restore."""
     through: tuple[tuple[str, int], ...] = ()
     """See `LeftOut.through`."""
+    allow_lost_cancellations: bool = False
+    """The operator accepts that tasks whose cancellations are forgotten run again."""
 
     def __bool__(self) -> bool:
         return self.everything or bool(self.tokens)
@@ -75,7 +77,13 @@ class InputExclusion(NamedTuple):
                 f"one restore leaves out at most {LEAVE_OUT_TOKENS_MAX} inputs by their tokens, not {len(named)}: "
                 "restore the epoch again with the others, or leave out all later input"
             )
-        return cls(named, everything, bool(body.get("allow_reordering")), everything and bool(body.get("keep_newer")))
+        return cls(
+            named,
+            everything,
+            allow_reordering=bool(body.get("allow_reordering")),
+            keep_newer=everything and bool(body.get("keep_newer")),
+            allow_lost_cancellations=bool(body.get("allow_lost_cancellations")),
+        )
 
     def body(self) -> dict[str, object]:
         """The reverse of `of`, for a check. Only the restore itself takes `keep_newer`."""
@@ -83,6 +91,7 @@ class InputExclusion(NamedTuple):
             "leave_out": [*self.tokens],
             "leave_out_all": self.everything,
             "allow_reordering": self.allow_reordering,
+            "allow_lost_cancellations": self.allow_lost_cancellations,
         }
         return {name: value for name, value in fields.items() if value}
 

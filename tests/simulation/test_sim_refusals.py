@@ -28,7 +28,7 @@ HANDLERS = {
     events.ForgetRequested: Operations.forget,
 }
 OF_ALL_ROUTES = {"busy", "unknown"}
-OF_THE_RESTORE_CHECK = {"input-missing", "input-reordered", "incompatible", "preview-changed"}
+OF_THE_RESTORE_CHECK = {"input-missing", "input-reordered", "incompatible", "preview-changed", "cancellations-lost"}
 """The route refuses these before the leader, whose refusals the oracle checks, gets the request."""
 OF_A_BACKUP = {"epoch-committed"}
 """No simulated store is restored from a copy."""

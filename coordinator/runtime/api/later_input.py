@@ -33,6 +33,15 @@ def read_choice(body: Mapping[str, object]) -> InputExclusion:
         raise ApiError(400, "bad-leave-out", f"this cannot be left out: {error}") from None
 
 
+def require_cancellations(service: RunningCoordinator, epoch: int, choice: InputExclusion) -> None:
+    """Refuse a restore that may run a cancelled task again. Raises `ApiError`."""
+    oldest = service.ledger.state.cancellations_lost_before or 0
+    if epoch < oldest and not choice.allow_lost_cancellations:
+        problem = "the epoch cannot be restored: some later cancellations are forgotten, so their tasks may run again"
+        hint = f"choose epoch {oldest} or a newer one, or accept that with --allow-lost-cancellations"
+        raise ApiError(409, "cancellations-lost", problem, f"{hint} (allow_lost_cancellations in the API)")
+
+
 def run_since(service: RunningCoordinator, epoch: int) -> list[ParticipantRecord]:
     """The participants that may have taken input after an epoch."""
     base = service.ledger.state.epochs.get(epoch)

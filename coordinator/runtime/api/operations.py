@@ -15,7 +15,14 @@ from coordinator.ledger.records import FULL_PREFIX
 from coordinator.policy import PolicySettings
 from coordinator.retention import DEFAULT
 from coordinator.runtime.api import views
-from coordinator.runtime.api.later_input import guarded_logs, may_reorder, read_choice, run_since, with_later_input
+from coordinator.runtime.api.later_input import (
+    guarded_logs,
+    may_reorder,
+    read_choice,
+    require_cancellations,
+    run_since,
+    with_later_input,
+)
 from coordinator.runtime.api.ledger_reader import no_savepoint
 from coordinator.runtime.api.previews import read_seen, require_unchanged
 from coordinator.runtime.api.restore_check import RestoreChecks, read_renames, with_preview
@@ -266,6 +273,7 @@ class Operations:
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
             allow_reordering: true: accept that an agent gets its later input in another order.
+            allow_lost_cancellations: true: accept that tasks whose cancellations are forgotten run again.
             seen: The ``preview`` of the [check](docs/reference/previews.md) that this restore confirms.
             keep_newer: true: with ``leave_out_all`` and ``seen``, input that came after the check is handled again.
 
@@ -281,6 +289,7 @@ class Operations:
             incompatible: A participant cannot load an agent's state, or lacks a sink for its outputs.
             input-missing: A participant no longer has all input that came after the epoch.
             input-reordered: An agent could get its later input in another order.
+            cancellations-lost: A cancelled task could run again.
             left-out-full: The ledger cannot remember that so much is left out.
             corrupt: The epoch is damaged.
             busy: Another requested restore has not started yet.
@@ -297,6 +306,7 @@ class Operations:
                 "leave_out": list,
                 "leave_out_all": bool,
                 "allow_reordering": bool,
+                "allow_lost_cancellations": bool,
                 "seen": list,
                 "keep_newer": bool,
             },
@@ -327,6 +337,7 @@ class Operations:
             )
             ledger = self._service.ledger
             plan = RestorePlan(epoch=ledger.lineage.recovery_epoch if epoch is None else epoch, agents=())
+            require_cancellations(self._service, plan.epoch, choice)
             if seen is not None:
                 choice = choice.limited_to(seen, [host.id for host in run_since(self._service, plan.epoch)])
             guarded = guarded_logs(self._service, plan.epoch, choice)

@@ -23,6 +23,7 @@ from coordinator.runtime.api.later_input import (
     lacking_input,
     may_reorder,
     read_choice,
+    require_cancellations,
     run_since,
     with_later_input,
 )
@@ -88,6 +89,7 @@ class RestoreChecks:
             leave_out: Tokens of inputs after the epoch that are not handled again; at most 200.
             leave_out_all: true: no input after the epoch is handled again.
             allow_reordering: true: accept that an agent gets its later input in another order.
+            allow_lost_cancellations: true: accept that tasks whose cancellations are forgotten run again.
 
         Returns:
             `protocol.restore.plan.RestorePlan`, ``counts`` by fate, ``problems``: a list of sentences, and ``ok``.
@@ -104,6 +106,7 @@ class RestoreChecks:
                 "leave_out": list,
                 "leave_out_all": bool,
                 "allow_reordering": bool,
+                "allow_lost_cancellations": bool,
             },
         )
         choice = read_choice(body)
@@ -119,6 +122,7 @@ class RestoreChecks:
         record = await self._reader.readmission(request) or self._reader.record(request)
         if isinstance(record, EpochRecord) and not record.kept:
             raise ApiError(409, "not-committed", f"epoch {record.epoch} is {record.fate}: it cannot be restored")
+        require_cancellations(service, record.epoch, choice)
         plan, _ = await self._plan(
             record.epoch,
             record.manifest,

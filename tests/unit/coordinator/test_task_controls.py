@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coordinator.ledger import tasks
+from coordinator.ledger import Ledger, tasks
 from coordinator.ledger.commands import ControlTasksCommand, TasksEndedCommand
 
 
@@ -27,7 +27,7 @@ def test_a_control_for_one_agent_combines_with_an_operators(requests, modes):
 
 def test_a_batch_is_refused_whole_until_ended_cancellations_make_room(monkeypatch):
     monkeypatch.setattr(tasks, "TASK_CONTROLS_MAX", 3)
-    state = SimpleNamespace(tasks={}, incarnation=1)
+    state = Ledger("shop").state
     tasks.control_task(state, ControlTasksCommand(tasks=("a", "b"), mode="cancelled"))
     later = ControlTasksCommand(tasks=("c", "d", "e"), mode="cancelled")
     assert tasks.control_task(state, later)["code"] == "full"

@@ -51,6 +51,20 @@ def test_a_rollback_reopens_the_cancellations_that_it_undoes():
     assert {token: entry.ended_in for token, entry in state.tasks.items()} == {"before": 4, "after": 0}
 
 
+def test_a_displaced_cancellation_returns_with_a_rollback_or_marks_the_epochs_before_it(monkeypatch):
+    monkeypatch.setattr(tasks, "TASK_CONTROLS_MAX", 1)
+    ledger = Ledger("shop")
+    for token, number in (("forgotten", 4), ("displaced", 5), ("listed", 6)):
+        control(ledger.state, token, "cancelled")
+        end(ledger.state, token, number)
+    ledger.load(ledger.dump())
+    state = ledger.state
+    assert state.cancellations_lost_before == 4
+    state.base = 4
+    tasks.reopen_tasks(state)
+    assert {token: entry.ended_in for token, entry in state.tasks.items()} == {"displaced": 0, "listed": 0}
+
+
 def test_an_epoch_decides_only_if_it_follows_a_complete_probe_of_the_same_processes():
     watch = TaskWatch("job")
     watch.probed(Barrier(1, 1, 3), complete=False, has_work=False)

@@ -341,6 +341,7 @@ def offline_options(function: Callable[..., None]) -> Callable[..., None]:
 @click.option("--keep-newer", is_flag=True, help="With --leave-out-all: handle input that arrives after the preview.")
 @seen_option
 @click.option("--allow-reordering", is_flag=True, help="Accept that an agent gets its input in another order.")
+@click.option("--allow-lost-cancellations", is_flag=True, help="Accept that cancelled tasks may run again.")
 @click.option("--app", multiple=True, metavar="MODULE:AGENTS", help="Code to import for an offline --check.")
 @offline_options
 @pass_session
@@ -359,6 +360,7 @@ def restore(
     keep_newer: bool,
     seen: Preview | None,
     allow_reordering: bool,
+    allow_lost_cancellations: bool,
     app: tuple[str, ...],
     store: str | None,
     cluster: str | None,
@@ -384,7 +386,12 @@ def restore(
 
     try:
         choice = InputExclusion.of(
-            {"leave_out": [*leave_out], "leave_out_all": leave_out_all, "allow_reordering": allow_reordering}
+            {
+                "leave_out": [*leave_out],
+                "leave_out_all": leave_out_all,
+                "allow_reordering": allow_reordering,
+                "allow_lost_cancellations": allow_lost_cancellations,
+            }
         )
     except LimitExceeded as error:
         raise click.UsageError(str(error)) from None
