@@ -56,6 +56,8 @@ class Request(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """msgpack of what the handler has returned, if that has arrived."""
     is_start: bool = False
     """It starts a workflow. If that has run before, it gets the saved answer, and changes nothing."""
+    is_one_way: bool = False
+    """Its receiver could not have reported a rejection."""
 
 
 class Work(msgspec.Struct, omit_defaults=True):
@@ -161,6 +163,11 @@ class Movements:
         for request in self._requests.values():
             is_pending = self._pending.pop(request.id, None) is not None
             if not is_pending and self._was_handled(request):
+                if request.is_one_way and not (request.answer or request.id in self._answers):
+                    self.doubt(
+                        f"{request.target} may have rejected {request.type}, and has no channel back to "
+                        f"{request.source}: let that workflow end, and name its host in targets="
+                    )
                 yield Movement("in_open_turns", request, self._answers.get(request.id, request.answer))
         for message in self._pending.values():
             yield from self._from_finished_turn(message)

@@ -17,6 +17,7 @@ from protocol.calls import (
     CANCELLED,
     CHILD,
     LOOK_TYPE,
+    ONE_WAY,
     REJECTED,
     SIGNAL,
     UNDO_FIELD,
@@ -509,6 +510,7 @@ class AgentWork:
                 answer = decode_note(results[entry.key].result).answer if entry.key in results else None
                 if answer is None or not answer.error:
                     request = self._request(entry, entry.shown.removeprefix("to "))
+                    request = replace(request, is_one_way=entry.reason == ONE_WAY)
                     work.requests.append(
                         replace(request, answer=answer.value if answer else b"", is_start=entry.key in results)
                     )

@@ -32,7 +32,7 @@ from participant.runtime.execution.replay.supervision import end_parked
 from participant.runtime.execution.steps import given_up
 from participant.state.strict import StrictError
 from protocol import checks
-from protocol.calls import CALL, CHILD, Answer, CallNote, encode
+from protocol.calls import CALL, CHILD, ONE_WAY, Answer, CallNote, encode
 from protocol.envelope import Envelope
 from protocol.epochs.journal import OUTPUT, SEND, STATUS, FinishedStep, encode_sent
 from protocol.errors import SnapshotError
@@ -297,6 +297,8 @@ class Sender:
             note = encode(CallNote(message.target, now, placed=False))
             call = FinishedStep(entry.message_id, CALL, name, 0, "open", note, "", b"", CHILD, send.id)
             self._exchanges.write(self._host, call)
+        if self._exchanges.calls.environment.routing_problem(message.target):
+            entry = self._entries[send.id] = replace(entry, reason=ONE_WAY)
         self._exchanges.write(self._host, entry, sends=[(message, encode(message))])
         if message.is_child_start and self._run.workflow is not None:
             self._run.workflow.children.request_sent(message)

@@ -13,6 +13,7 @@ from cleancut import (
     ConfigError,
     Context,
     DeadLetter,
+    Participant,
     Quantity,
     Refused,
     Rejected,
@@ -251,6 +252,25 @@ async def test_an_open_workflow_has_not_happened(way: str, parts: tuple[int, ...
     async with bank() as cluster:
         await cluster.client.start(transfer, "1", way)
         assert parts_of(await total_of(cluster)) == parts
+
+
+@pytest.mark.parametrize(("targets_of_bob", "doubts"), [([], 1), (["p1"], 0)], ids=["one way", "both ways"])
+async def test_a_send_whose_rejection_cannot_return_is_a_doubt_until_its_workflow_ends(
+    monkeypatch, targets_of_bob: list[str], doubts: int
+) -> None:
+    def participant(*agents: Agent, **settings) -> Participant:
+        if settings["id"] == "p2":
+            settings |= {"targets": targets_of_bob, "hosts": ()}
+        return Participant(*agents, **settings)
+
+    monkeypatch.setattr("participant.testing.cluster.Participant", participant)
+    async with bank() as cluster:
+        await cluster.client.start(transfer, "1", "rejected send")
+        total = await total_of(cluster)
+        assert len(total.doubts) == doubts
+        assert total.doubts or total.value == 200
+        await cluster.advance(LONG)
+        assert parts_of(await total_of(cluster)) == (170, 0, 0, 0)
 
 
 @pytest.mark.parametrize(
