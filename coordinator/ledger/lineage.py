@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from coordinator.ledger.records import COMMITTED, LedgerState, RollbackRecord
+from protocol.history.records import NewestEpoch
 from protocol.limits import UNDONE_CALLS_ALERT_NS
 from protocol.restore.ancestry import Ancestry, Named, RecentRollback
 from protocol.restore.former_hosts import elsewhere
@@ -39,6 +40,15 @@ class Lineage:
         if record is not None and record.incarnation == self._state.incarnation:
             return record.epoch
         return self._state.base
+
+    @property
+    def durable_until(self) -> NewestEpoch | None:
+        """The epoch after which a crash undoes all turns, or None if turn logs keep them."""
+        state = self._state
+        if state.policy_in_force.durability == "turn":
+            return None
+        record = state.epochs.get(self.recovery_epoch)
+        return NewestEpoch(state.incarnation, self.recovery_epoch, 0 if record is None else record.started_at)
 
     @property
     def ancestry(self) -> Ancestry:

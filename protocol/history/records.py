@@ -3,7 +3,7 @@
 # No postponed annotations here: msgspec would compile each of them at every start.
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -256,6 +256,15 @@ def without_type(result: object) -> object:
 def left_out(value: bytes) -> bytes:
     """Return the placeholder for an omitted value."""
     return encode_turn({"left_out_bytes": len(value)})
+
+
+class NewestEpoch(NamedTuple):
+    """The epoch to which a crash would take a cluster without turn logs. `incarnation` is the current one."""
+
+    incarnation: int
+    number: int
+    started_at: int
+    """Nanoseconds since 1970."""
 
 
 class Lineage:

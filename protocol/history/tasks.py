@@ -27,7 +27,7 @@ from protocol.epochs.journal import NEXT_ROUND, SEND
 from protocol.headers import RETRY_OF
 from protocol.history.names import ListedSegment
 from protocol.history.reader import HistoryReader, hidden_by, is_hidden
-from protocol.history.records import COMMITTED, RUNNING, WAITING, Lineage, Turn
+from protocol.history.records import COMMITTED, NOTES, RUNNING, WAITING, Lineage, NewestEpoch, Turn
 from protocol.history.segments import Segment, hash_of
 from protocol.history.summaries import (
     ANY_STATE,
@@ -51,7 +51,8 @@ from protocol.history.summaries import (
     summary_of,
 )
 from protocol.history.totals import spreads
-from protocol.substates import LIVE_FILTERS
+from protocol.limits import RUNNING_LISTED_MAX
+from protocol.substates import LIVE_FILTERS, REJECTED
 
 NO_END: Final = 1 << 63
 OPEN: Final = "open"
@@ -196,6 +197,26 @@ class TaskReader(HistoryReader):
             self._open_next(len(self._unopened))
             unlimited = msgspec.structs.replace(wanted, limit=len(tasks))
             return self._search(unlimited, unstored, _block_of([*present]), among=tasks)[0]
+
+        return self._retried(search)
+
+    def after(self, epoch: NewestEpoch) -> list[Turn]:
+        """Return the newest stored records of the finished turns that this epoch lacks."""
+
+        def lacks(order: tuple[int, ...]) -> bool:
+            return order[:2] >= (epoch.incarnation, epoch.number)
+
+        def search() -> list[Turn]:
+            self._start()
+            since = epoch.started_at // 1000 - _SKEW_US
+            self._open_next(sum(entry.last >= since for entry in self._unopened))
+            blocks = (block for block in chain.from_iterable(self._opened.values()) if block.last >= since)
+            newest_first = sorted(blocks, key=lambda block: -block.last)
+            turns = chain.from_iterable(
+                block.turns() for block in newest_first if any(map(lacks, block.summary.newest))
+            )
+            finished = (turn for turn in turns if lacks(turn.order) and turn.outcome not in NOTES)
+            return list(islice(finished, RUNNING_LISTED_MAX))
 
         return self._retried(search)
 
@@ -578,8 +599,12 @@ def _marks(blocks: list[_Block], present: _Block) -> list[OpenTurnMark]:
                 if ((mark := marks[key]).incarnation, mark.after, mark.number) <= block.summary.newest[-1]:
                     del marks[key]
     for key, mark in decode_marks(present.summary.marks).items():
-        # The message that has stopped an agent is still in its mailbox.
-        if key not in marks or STATES[marks[key].state] not in {FAILED, STATES[mark.state]}:
+        # The message that has stopped an agent is still in its mailbox. A rejected one is open until that is durable.
+        if (
+            key not in marks
+            or marks[key].substate == REJECTED
+            or STATES[marks[key].state] not in {FAILED, STATES[mark.state]}
+        ):
             marks[key] = mark
         elif marks[key].state == mark.state:
             marks[key] = msgspec.structs.replace(marks[key], substate=mark.substate)

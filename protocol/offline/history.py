@@ -302,6 +302,8 @@ class Lookup:
         self.unanswered: list[Unanswered] = []
         self.overrides: dict[str, str] = {}
         """The states of paused and cancelled tasks, from the ledger."""
+        self.durable_until: records.NewestEpoch | None = None
+        """Set if a crash can undo the turns after this epoch, and their hosts have not all said which those are."""
         self.count_timers: Callable[[TaskCensus, Collection[str]], Mapping[tuple[str, str], int]] | None = None
         """If the program is stopped: counts the timers of some tasks, by task and agent."""
         self._edges = Edges()

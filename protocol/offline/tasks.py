@@ -13,7 +13,7 @@ from protocol import substates
 from protocol.epochs.journal import RECEIVE
 from protocol.errors import ConfigError, LimitExceeded
 from protocol.headers import label_headers, labels_in
-from protocol.history.records import DROPPED, NOTES, QUEUED, RUNNING, WAITING, Turn, as_note
+from protocol.history.records import DROPPED, NOTES, QUEUED, RUNNING, WAITING, Turn, as_note, note_of
 from protocol.history.summaries import DONE, STATES, turn_key
 from protocol.history.tasks import NO_END, OPEN, TaskMatch, TaskQuery, TaskReader
 from protocol.history.totals import spreads
@@ -171,6 +171,14 @@ def list_tasks(lookup: Lookup, wanted: TaskQuery, *, progress: bool = False) -> 
     wanted = msgspec.structs.replace(wanted, overrides=lookup.overrides)
     present = [as_note(turn) for turn in lookup.unstored if turn.outcome == "open"]
     reader = TaskReader(*lookup.source, [turn for turn in lookup.unstored if turn.outcome != "open"])
+    if lookup.durable_until is not None:
+        # A workflow that runs again may end differently, so a turn that a crash can undo still counts as running.
+        reported = {turn_key(note) for note in present}
+        undoable = (turn for turn in reader.after(lookup.durable_until) if turn_key(turn) not in reported)
+        present += (
+            note_of(msgspec.structs.replace(turn, reason="", substate=""), RUNNING, turn.number, [])
+            for turn in undoable
+        )
     tasks, more = reader.page(wanted, present)
     before = None
     if more and tasks:

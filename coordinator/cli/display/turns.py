@@ -37,6 +37,7 @@ def stopped_lookup(session: Session, name: str, *, task: bool = False) -> Lookup
     ledger = stopped_ledger(cluster, session.folder, store, session.keys)
     lookup = Lookup(store, list_sizes, ledger.lineage.ancestry.links())
     lookup.overrides = controlled_states(ledger.state.tasks)
+    lookup.durable_until = ledger.lineage.durable_until
     if session.folder is not None:
         lookup.unstored += reader().history_records(local_root(session.folder / LOCAL_NAME, cluster), name)
     if task:

@@ -289,6 +289,9 @@ class HistoryRoutes:
                 Unanswered("the leader", "none answers, so open turns and the newest ones may be missing")
             )
 
+        if lookup.unanswered or not service.leads:
+            lookup.durable_until = service.ledger.lineage.durable_until
+
         def read() -> T:
             for answer in answers:
                 lookup.take(answer.document or {})

@@ -809,9 +809,11 @@ class Recorder(Part):
             missing.append(f"more than {RUNNING_LISTED_MAX:,} messages wait there; the others do not count as running")
         # Nothing is awaited from here on, so each pending end among the finished turns has its note.
         ending = _Buffer(TURNS)
-        for note in self._ending():
-            if ending.open.add(note, encode_turn(note)):
-                ending.seal()
+        for end in self._ending():
+            # A workflow that has saved a rejection raises it in a further turn, whose record would count as failed.
+            for note in (end, replace(end, message=replace(end.message, commits=end.message.commits + 1))):
+                if ending.open.add(note, encode_turn(note)):
+                    ending.seal()
         blocks = [*self._tombstones.all(), *ending.all(), *self._turns.all(), *running]
         included = [block.data.hex() for block in blocks if (budget := budget - len(block.data)) >= 0]
         if len(included) < len(blocks):

@@ -195,17 +195,20 @@ async def test_the_list_of_tasks_asks_for_the_epoch_that_makes_an_end_durable(tm
         assert cluster.participants["p1"]._running().machine.newest_epoch > 0
 
 
-async def test_while_no_epoch_commits_a_new_end_is_listed_as_running_and_an_old_one_as_it_is(tmp_path, monkeypatch):
+@pytest.mark.parametrize("close", [Close(), Close(rejects=True)], ids=["returned", "rejected"])
+async def test_while_no_epoch_commits_a_new_end_is_listed_as_running_and_an_old_one_as_it_is(
+    tmp_path, monkeypatch, close
+):
     async with Cluster(hosts=[raffle], local=str(tmp_path)) as cluster:
         old = await end_raffle(cluster, "old")
         result = await old.result(30)
-        new = await end_raffle(cluster, "new")
+        new = await end_raffle(cluster, "new", close)
         with no_epochs(monkeypatch), monkeypatch.context() as patched:
             patched.setattr(workflow_ends, "WAIT_SECONDS", 0.01)
             assert await old.result(30) == result
             assert await listed(cluster, "running") == ["new"]
             assert await listed(cluster, "done") == ["old"]
-            waiting = asyncio.ensure_future(new.result())
+            waiting = asyncio.ensure_future(outcome_of(new))
             with pytest.raises(CallTimeout):
                 await new.result(0.2)
         await cluster.epoch()
