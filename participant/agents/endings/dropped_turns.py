@@ -11,6 +11,7 @@ Rules:
     4. Workflows and chats commit when they end, so they drop nothing.
     5. A person has decided about input that a restore leaves out, and about a turn that an undo cancels. An undo also
        remembers that turn's side effects (`participant.agents.undo.effects`).
+    6. A write-off does not count if the cleanup has sent a message, which may be the undoing and would be dropped.
 
 A cancellation avoids rule 1 where it can (`participant.runtime.execution.replay.cancellation`).
 """
@@ -25,7 +26,7 @@ from participant.agents.mailbox.cancelling import mark_of, why_left_out
 from participant.agents.messaging.message_types import RESERVED_PREFIX
 from participant.agents.sagas.stored import compensated_by_any_run
 from participant.agents.steps.nested import top_of
-from participant.agents.steps.rules import IN_ACTION, StepCall
+from participant.agents.steps.rules import IN_ACTION, StepCall, TurnSteps
 from participant.agents.steps.side_effects import Effects, advise_repeatable, describe_effects
 from participant.agents.steps.write_offs import standing_effects
 from participant.effects.entries import Kind, plain_name
@@ -65,25 +66,52 @@ def _effects(turn: Turn) -> Effects:
     return {position: effect for position, effect in effects.items() if position not in compensated}
 
 
+def note_cleanup(context: Context) -> None:
+    """Note that the handler receives its cancellation."""
+    calls = context.calls = context.calls or TurnSteps()
+    calls.sent_before_cleanup = len(context.sends)
+
+
 def refuse_drop(turn: Turn, ending: BaseException | None) -> bool:
     """If side effects stand, prepare to stop the agent, and return True. The handler has raised `ending`."""
     context = turn.context
-    effects = _effects(turn)
-    if not effects:
+    mistake = _describe_standing(turn, ending) or _describe_dropped_cleanup(turn)
+    if not mistake:
         return False
-    rejected = rejection_in(ending)
-    how = "is cancelled" if rejected is None else f"ends with {type(rejected).__name__}"
-    mistake = (
-        f"{turn.handler_name} has {describe_effects(effects)}, and {how}. Dropping the turn would not undo that. "
-        "Use ctx.saga() to undo it. Or, just before this ending, await ctx.commit() to keep the turn's changes, "
-        "or ctx.write_off() to drop them anyway. "
-        f"{_advice(effects)}To drop only this turn: `cleancut turns end {context.self_id}`"
-    )
+    mistake += f"To drop only this turn: `cleancut turns end {context.self_id}`"
     if context.waives(checks.STANDING_SIDE_EFFECT, mistake):
         return False
     turn.policy = Stop()
     turn.refused_drop = context.fail_turn(checks.STANDING_SIDE_EFFECT.describe(mistake))
     return True
+
+
+def _describe_standing(turn: Turn, ending: BaseException | None) -> str:
+    effects = _effects(turn)
+    if not effects:
+        return ""
+    rejected = rejection_in(ending)
+    how = "is cancelled" if rejected is None else f"ends with {type(rejected).__name__}"
+    return (
+        f"{turn.handler_name} has {describe_effects(effects)}, and {how}. Dropping the turn would not undo that. "
+        "Use ctx.saga() to undo it. Or, just before this ending, await ctx.commit() to keep the turn's changes and "
+        f"messages, or ctx.write_off() to drop them anyway. {_advice(effects)}"
+    )
+
+
+def _describe_dropped_cleanup(turn: Turn) -> str:
+    context = turn.context
+    calls = context.calls
+    if calls is None or not (calls.written_off and context.cancelled and applies_to(turn)):
+        return ""
+    sent = context.sends[calls.sent_before_cleanup :]
+    if not sent:
+        return ""
+    message, _ = sent[0]
+    return (
+        f"the cleanup of {turn.handler_name} has sent {message.type} to {message.target}, which ctx.write_off() would "
+        "drop. End that cleanup with await ctx.commit(), or use ctx.call. "
+    )
 
 
 def stays_parked(turn: Turn) -> bool:

@@ -34,7 +34,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
-from participant.agents.endings.dropped_turns import is_cancelled_by_undo
+from participant.agents.endings.dropped_turns import is_cancelled_by_undo, note_cleanup
 from participant.agents.mailbox.cancelling import CANCELLATION, later_turns
 from participant.agents.replay.ends import parking_of
 from participant.agents.replay.events import NestedRuns
@@ -194,6 +194,7 @@ class RunCancelling:
         assert self._host.caller is not None, "turns have a scheduler"
         if self._context.is_conversation:
             self.half_done = [*self._half_done_steps()]
+        note_cleanup(self._context)
         self._host.caller.interrupt(self._context)
         self._state.sequencer.children.cancelled()
         for owner, operation in list(self._open_calls()):

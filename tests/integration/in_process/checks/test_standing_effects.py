@@ -688,6 +688,59 @@ async def test_a_cleanups_write_off_covers_the_doubt_of_an_earlier_attempt(site,
             await call
 
 
+@program
+async def take_seat(agent, _ctx):
+    agent.balance -= 1
+
+
+@program
+async def release_seat(agent, _ctx):
+    agent.balance += 1
+
+
+def sale(cleanup, *, orders_another=False):
+    @program
+    async def sell(_, ctx):
+        await ctx.call(SHOP, Run("take_seat"))
+        if orders_another:
+            ctx.send(SHOP, Run("take_seat"))
+        try:
+            banks[-1].log.append("waits")
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            await cleanup(ctx)
+            raise
+
+    return sell
+
+
+async def test_a_write_off_does_not_drop_the_message_with_which_a_cleanup_releases_a_seat(site):
+    ending = ["write_off"]
+
+    async def release_by_send(ctx):
+        ctx.send(SHOP, Run("release_seat"))
+        await getattr(ctx, ending[0])()
+
+    call = await site.cancel_at_wait(sale(release_by_send))
+    assert f"has sent Run to {SHOP}, which ctx.write_off() would drop" in await site.stop_reason()
+    ending[0] = "commit"
+    await site.participant.resume_agent(ANN)
+    with pytest.raises(CallCancelled):
+        await call
+    assert await site.team.call(SHOP, Balance()) == 100
+
+
+async def test_a_write_off_drops_the_messages_from_before_the_cancellation(site):
+    async def release_by_call(ctx):
+        await ctx.call(SHOP, Run("release_seat"))
+        ctx.write_off()
+
+    call = await site.cancel_at_wait(sale(release_by_call, orders_another=True))
+    with pytest.raises(CallCancelled):
+        await call
+    assert await site.team.call(SHOP, Balance()) == 100
+
+
 async def test_a_payment_that_outlives_a_failed_attempt_is_not_forgotten(site):
     @program
     async def pay_beside_an_outage(agent, ctx):
