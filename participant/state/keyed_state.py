@@ -38,6 +38,8 @@ LIVE_KEPT: Final = 64
 """Decoded values cached per field between turns. Avoids decoding hot keys repeatedly, with bounded memory."""
 LIVE_KEPT_IN_TURN: Final = 1_024
 """The cache limit within a turn, which may iterate over all keys."""
+_MISSED_MAX: Final = 16
+"""Every turn notes these, in case it commits. A job looks for its position before it works through its rows."""
 
 
 class Loan:
@@ -119,7 +121,11 @@ class KeyedState(Cell, MutableMapping[K, V]):
             if self.mutable and (watch := STEP_WATCH.get()) is not None:
                 watch.read(self, value)
             return value
-        stored: V = self.data[key]
+        try:
+            stored: V = self.data[key]
+        except KeyError:
+            self._note_missed(key)
+            raise
         if self.form is None:
             return stored
         if self.mutable and not self.state.in_turn():
@@ -266,7 +272,15 @@ class KeyedState(Cell, MutableMapping[K, V]):
     def __contains__(self, key: object) -> bool:
         if self.writes and (value := self.writes.get(key, MISSING)) is not MISSING:
             return value is not DELETED
-        return key in self.data
+        if key in self.data:
+            return True
+        self._note_missed(key)
+        return False
+
+    def _note_missed(self, key: Any) -> None:  # noqa: ANN401 - any key
+        state = self.state
+        if len(state.missed) < _MISSED_MAX and state.in_handler() and self._is_valid_key(key):
+            state.missed += ((self.name, key),)
 
     def __iter__(self) -> Iterator[K]:
         if not self.writes:

@@ -9,7 +9,7 @@ running total looks just like a position, so the operator decides: a further ret
 
 In a ``keyed`` field, each job can keep a position of its own. So only the entries that the message has written or
 popped are compared, and each commit notes their keys. The whole field is compared if they are too many, or if the
-program clears it: then the absence of a key is a position, too.
+program clears it. The absence of a key is a position too, so the first keys that it has not found are noted as well.
 
 A field that was renamed or removed counts as changed, since nothing shows where a migration has put its value.
 """
@@ -45,11 +45,12 @@ _UNREADABLE: Final = b"unreadable"
 
 def with_written_keys(host: AgentHost, message: Envelope, entry: FinishedStep | None) -> FinishedStep | None:
     """Add the open turn's keys to the entry that its commit passes on. Return `entry` itself if none is new."""
+    missed = host.state.missed
     cells = [
         cell
         for name, cell in host.state.cells.items()
         if isinstance(cell, KeyedState)
-        and (cell.writes or cell.popped_absent or cell.was_cleared)
+        and (cell.writes or cell.popped_absent or cell.was_cleared or name in dict(missed))
         and name != UNDO_FIELD
     ]
     if not cells or is_managed(host, message):
@@ -57,7 +58,8 @@ def with_written_keys(host: AgentHost, message: Envelope, entry: FinishedStep | 
     before = before_commit.from_entry(entry)
     watched = dict(before.watched)
     for cell in cells:
-        watched[cell.name] = _with_keys_of(cell, watched.get(cell.name, WatchedField(keys=())))
+        absent = [key for name, key in missed if name == cell.name]
+        watched[cell.name] = _with_keys_of(cell, watched.get(cell.name, WatchedField(keys=())), absent)
     if watched == before.watched:
         return entry
     return before_commit.to_entry(replace(before, watched=watched), message.turn_id, entry)
@@ -112,13 +114,15 @@ def is_managed(host: AgentHost, message: Envelope) -> bool:
     return is_conversation or bool(agent.__cleancut_fallback__) or message.type.startswith(UNDO_PREFIX)
 
 
-def _with_keys_of(cell: KeyedState[Any, Any], field: WatchedField) -> WatchedField:
+def _with_keys_of(cell: KeyedState[Any, Any], field: WatchedField, absent: list[Any]) -> WatchedField:
     if field.keys is None or cell.was_cleared:
         return WatchedField()
     keys = tuple(dict.fromkeys((*field.keys, *map(cell.key_schema.write, (*cell.writes, *cell.popped_absent)))))
     if sum(map(len, keys)) > _KEY_BYTES_MAX:
         return WatchedField()
-    return WatchedField(keys)
+    # Most lookups are no position, so they leave room for the keys that later turns write.
+    with_absent = tuple(dict.fromkeys((*keys, *map(cell.key_schema.write, absent))))
+    return WatchedField(with_absent if sum(map(len, with_absent)) <= _KEY_BYTES_MAX // 2 else keys)
 
 
 def _digest(cell: object, keys: tuple[bytes, ...] | None) -> bytes:

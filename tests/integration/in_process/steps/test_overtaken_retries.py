@@ -177,17 +177,21 @@ async def test_a_retry_is_refused_if_new_code_lacks_its_field(tmp_path, field, c
 
 
 class Imports(Agent, kind="imports"):
-    """Commits before it first writes its position. Its name says under which key it keeps that."""
+    """Commits before it first writes its position. Its name says under which key that is, and how it is reset."""
 
     failure = DeadLetter()
     positions = keyed(str, int)
 
     @handler
     async def on_say(self, ctx, say: Say) -> None:
-        key = say.text if self.name == "own-key" else "position"
+        key = say.text if self.name.startswith("own-key") else "position"
         if not ctx.committed:
             assert self.positions.pop(object(), "of another type") == "of another type"
-            self.positions.pop(key, None)
+            assert object() not in self.positions
+            if self.name.endswith("pop"):
+                self.positions.pop(key, None)
+            elif self.positions.get(key) if self.name.endswith("get") else key in self.positions:
+                del self.positions[key]
             await ctx.commit()
         for index in range(self.positions.get(key, 0), len(say.text)):
             await refund(ctx, say.text[index])
@@ -195,8 +199,10 @@ class Imports(Agent, kind="imports"):
             await ctx.commit()
 
 
-@pytest.mark.parametrize(("name", "paid"), [("shared-key", "x"), ("own-key", "xab")])
-async def test_a_position_that_was_absent_counts_as_overwritten(name, paid):
+@pytest.mark.parametrize("reset", ["pop", "get", "in"])
+@pytest.mark.parametrize(("key", "paid"), [("shared-key", "x"), ("own-key", "xab")])
+async def test_a_position_that_was_absent_counts_as_overwritten(key, reset, paid):
+    name = f"{key}-{reset}"
     PAID.clear()
     BROKEN.add("a")
     async with Cluster(Imports(name)) as cluster:
@@ -207,4 +213,28 @@ async def test_a_position_that_was_absent_counts_as_overwritten(name, paid):
         await retry(cluster)
         assert "".join(PAID) == paid
         refusals = [letter.reason.endswith("[check: overtaken-retry]") for letter in cluster.dead_letters]
-    assert refusals == ([] if name == "own-key" else [True])
+    assert refusals == ([] if key == "own-key" else [True])
+
+
+async def test_many_failed_lookups_do_not_make_the_whole_field_a_position():
+    class Screened(Agent, kind="screened"):
+        failure = DeadLetter()
+        rows = keyed(str, int)
+
+        @handler
+        async def on_say(self, ctx, say: Say) -> None:
+            for index in range(self.rows[say.text] if ctx.committed else 0, len(say.text)):
+                assert not any(f"blocked {index} {payee:0200}" in self.rows for payee in range(50))
+                await refund(ctx, say.text[index])
+                self.rows[say.text] = index + 1
+                await ctx.commit()
+
+    PAID.clear()
+    BROKEN.add("c")
+    async with Cluster(Screened("a")) as cluster:
+        for job in ("abcd", "x"):
+            await cluster.send("screened/a", Say(job))
+            await cluster.idle()
+        BROKEN.clear()
+        await retry(cluster)
+    assert "".join(PAID) == "abxcd"
