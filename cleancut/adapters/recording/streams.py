@@ -40,7 +40,7 @@ class ResponseError(Exception):
 class _Response:
     content_type: str
     must_be_complete: bool = False
-    is_encoded: bool = False
+    coding: str = ""
     body: bytearray = field(default_factory=bytearray)
 
 
@@ -173,18 +173,36 @@ def _unchecked_stream(response: Any) -> _Response | None:
     if _RESPONSES.get() is None or response.status != 200:
         return None
     content_type = response.headers.get("content-type", "")
-    is_encoded = "content-encoding" in response.headers
-    return _Response(content_type, is_encoded=is_encoded) if answers.STREAMS.search(content_type) else None
+    coding = response.headers.get("content-encoding", "").lower()
+    return _Response(content_type, coding=coding) if answers.STREAMS.search(content_type) else None
 
 
 def _is_truncated(watched: _Response) -> bool:
     body = bytes(watched.body)
-    if watched.is_encoded:  # a client may decompress the body itself, and then gets it as it was sent
-        with suppress(zlib.error):
-            body = zlib.decompressobj(_GZIP_OR_ZLIB).decompress(body)
-        if body and not answers.is_readable(watched.content_type, body):
+    if watched.coding:  # a client may decompress the body itself, and then gets it as it was sent
+        is_readable = functools.partial(answers.is_readable, watched.content_type)
+        with suppress(Exception):  # each library has its own error for a body that is decompressed already
+            plain = _decompressed(watched.coding, body)
+            if is_readable(plain) or not is_readable(body):  # Brotli has no header, so plain text may pass for it
+                body = plain
+        if body and not is_readable(body):
             return False
     return answers.is_truncated(watched.content_type, body)
+
+
+def _decompressed(coding: str, body: bytes) -> bytes:
+    """Decompress as much as has arrived. A client that accepts Brotli has one of its two libraries."""
+    if coding == "br":
+        brotli = importlib.import_module("brotli" if find_spec("brotli") else "brotlicffi")
+        return bytes(brotli.Decompressor().process(body))
+    parts = []
+    while body:  # a server may give each event a frame of its own
+        frame: Any = zlib.decompressobj(_GZIP_OR_ZLIB)
+        if coding == "zstd":
+            frame = importlib.import_module("compression.zstd").ZstdDecompressor()
+        parts.append(frame.decompress(body))
+        body = frame.unused_data
+    return b"".join(parts)
 
 
 class _CheckedContent:

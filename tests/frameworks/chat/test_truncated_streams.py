@@ -1,6 +1,7 @@
 """A model's stream that ends early is an error with aiohttp and urllib3, as it is with httpx."""
 
 import asyncio
+import gzip
 import zlib
 from compression import zstd
 
@@ -50,13 +51,19 @@ async def test_a_stream_without_its_last_event_fails_only_in_a_model_request(how
 
 
 @pytest.mark.usefixtures("replaced_functions")
-async def test_a_whole_stream_that_only_its_client_can_decompress_passes():
-    packed = zstd.compress(100 * PART + END)
+@pytest.mark.parametrize(("coding", "compress"), [("zstd", zstd.compress), ("gzip", gzip.compress)])
+async def test_a_stream_that_its_client_decompresses_is_checked_in_all_its_frames(coding, compress):
+    async def echo(request):
+        headers = {"content-encoding": request.query["coding"]}
+        return web.Response(body=await request.read(), content_type="text/event-stream", headers=headers)
 
-    async def answer(_request):
-        return web.Response(body=packed, content_type="text/event-stream", headers={"content-encoding": "zstd"})
+    async def read_raw(body, coding=coding):
+        response = await session.post(server.make_url("/"), params={"coding": coding}, data=body)
+        assert b"".join([chunk async for chunk in response.content.iter_any()]) == body
 
-    async with test_utils.RawTestServer(answer) as server, aiohttp.ClientSession(auto_decompress=False) as session:
+    async with test_utils.RawTestServer(echo) as server, aiohttp.ClientSession(auto_decompress=False) as session:
         with complete_streams(raise_ignored_errors=True):
-            response = await session.get(server.make_url("/"))
-            assert b"".join([chunk async for chunk in response.content.iter_any()]) == packed
+            await read_raw(compress(100 * PART) + compress(END))
+            await read_raw(bytes(reversed(PART)), "unknown")
+            with pytest.raises(aiohttp.ClientError, match="before the answer was complete"):
+                await read_raw(compress(100 * PART))
