@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import is_dataclass
+from enum import Enum
 from operator import is_
 from pathlib import PurePath
 from types import SimpleNamespace
@@ -20,7 +21,7 @@ from cleancut.adapters import untyped
 from participant import Context
 from participant.agents.calls.answer_types import schema_of
 from participant.agents.hosting.running import report
-from participant.agents.steps.results import encode_unannotated, read_result
+from participant.agents.steps.results import encode_unannotated, encode_with_enums, read_result
 from participant.state.encoding.models import is_pydantic
 from participant.state.encoding.untyped_enums import refusing_enums
 from participant.state.fields import TURN_CONTEXT
@@ -44,6 +45,23 @@ def packed(value: object) -> bytes | None:
         return encode_unannotated(value, "a tool", "value")
     except Unsavable:
         return None
+
+
+def packed_with_enums(value: object) -> bytes | None:
+    """Encode a value in which `packed` would turn an enum into its plain value. Otherwise return None."""
+    with refusing_enums():
+        if packed(value) is not None:
+            return None
+    return encode_with_enums(value, "a tool", "value") or untyped.encode(value)
+
+
+def is_plain_but_for_enums(value: object) -> bool:
+    """Whether a value has only enums and what JSON has."""
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    if isinstance(value, list | tuple):
+        return all(map(is_plain_but_for_enums, value))
+    return isinstance(value, Enum | str | int | float | None)
 
 
 _NONE: Final = packed(None)

@@ -48,7 +48,7 @@ from cleancut.adapters.tools import RUN_NAME, is_plain
 from cleancut.adapters.transcript import RESULT_WITHHELD, decide_streaming, note_late_result_checks
 from cleancut.adapters.turns import setting
 from cleancut.adapters.unrecorded import check_plain_call, report_unrecorded
-from cleancut.adapters.values import Changes, packed, stay_awake, unpacked
+from cleancut.adapters.values import Changes, packed, packed_with_enums, stay_awake, unpacked
 from cleancut.openai_agents import pinned
 from cleancut.openai_agents.approvals import APPROVALS, caller_handles_approvals
 from cleancut.openai_agents.items import call_of, dumped, events_of, reasoning_in, text_of, waits
@@ -516,7 +516,7 @@ def _has_hooks(agent: agents.Agent[Any], config: agents.RunConfig) -> bool:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The recorded result of a tool call that failed or changed the context."""
+    """The recorded result of a tool call that failed, changed the context or returned an enum."""
 
     output: bytes
     failed: bool
@@ -564,7 +564,10 @@ async def _tool_step(
         # The model receives `str(output)` anyway, so this fallback loses nothing.
         output = output if packed(output) else str(output)
         changes = watch.found()
-        return Outcome(packed(output) or b"", failed, changes) if changes or failed else output
+        with_enums = packed_with_enums(output)
+        if changes or failed or with_enums:
+            return Outcome(with_enums or packed(output) or b"", failed, changes)
+        return output
 
     rule = run.rules.of(tool.name, getattr(tool, "__wrapped__", None), hints=getattr(tool, "mcp_annotations", None))
     in_thread = in_thread or is_plain(getattr(tool, "__wrapped__", None))

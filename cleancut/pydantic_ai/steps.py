@@ -7,7 +7,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import count
@@ -52,13 +52,14 @@ from cleancut.adapters.recorded_calls import progress_of, records_ahead
 from cleancut.adapters.recording.streams import Meter, complete_streams, metered
 from cleancut.adapters.tools import RUN_NAME, is_plain, runs_in_steps
 from cleancut.adapters.turns import setting
-from cleancut.adapters.values import Changes
+from cleancut.adapters.values import Changes, is_plain_but_for_enums, packed_with_enums, unpacked
 from cleancut.pydantic_ai import offered_tools, pinned
 from cleancut.pydantic_ai.capability_state import watching_state
 from participant import current
 from participant.effects.entries import Kind
 
 _JSON: Final = durable_exec.JSON_CODEC
+_WITH_ENUMS: Final = "cleancut_with_enums"
 
 
 @dataclass
@@ -269,6 +270,8 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
         if operation.config_role == "model" and isinstance(answer, ModelResponse):
             _report(meter, answer)
         record = operation.result_codec.dump(result)
+        if isinstance(operation_id, durable_exec.ToolsetCallToolId):
+            record |= _enums_in(getattr(result, "result", None))
         if request is not None and (definitions := offered_tools.definitions_for(ctx, answer)):
             record[offered_tools.RECORD_KEY] = definitions
         return record
@@ -283,7 +286,7 @@ async def _step(operation: Any, params: Any, *, config: object = None) -> Any:
             return await body()
 
     if isinstance(operation_id, durable_exec.ToolsetCallToolId):
-        return operation.result_codec.load(await _tool(run, params, body))
+        return _with_enums(operation.result_codec, await _tool(run, params, body))
     # Neither the prompt nor the model's name identifies the step, so a deploy may change both.
     name = "model" if operation.config_role == "model" else getattr(operation_id, "operation", "check of arguments")
     capability = re.sub(rf"{pinned.UNNAMED}\d{{9,}}$", "", getattr(operation_id, "capability_id", ""))
@@ -406,6 +409,20 @@ async def _tool(run: Run | None, params: Any, body: Callable[[], Awaitable[Any]]
             return result
         case _:
             return {"kind": "tool_return", "result": outcome}  # An operator settled the step, or a test faked it.
+
+
+def _enums_in(returned: object) -> dict[str, bytes]:
+    """Keep a tool's enums for its hooks. A record stays in the framework's JSON form, which hides its secrets."""
+    data = packed_with_enums(returned) if is_plain_but_for_enums(returned) else None
+    return {} if data is None else {_WITH_ENUMS: data}
+
+
+def _with_enums(codec: Any, record: dict[str, Any]) -> Any:
+    result = codec.load({key: part for key, part in record.items() if key != _WITH_ENUMS})
+    if _WITH_ENUMS in record:
+        with suppress(ValueError):  # a deploy has removed the class or the member
+            result.result = unpacked(record[_WITH_ENUMS])
+    return result
 
 
 def _result_of(outcome: Any) -> Any:

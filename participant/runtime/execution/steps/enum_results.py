@@ -12,7 +12,7 @@ from blake3 import blake3
 
 from participant.agents.steps.results import encode_with_enums
 from participant.agents.steps.rules import StepCall, encode_result
-from participant.agents.steps.spec import NO_SPEC, spec_of
+from participant.agents.steps.spec import spec_of
 from participant.state.encoding.json_schema import json_schema
 from participant.state.encoding.untyped_enums import UntypedEnum, refusing_enums
 from protocol import checks
@@ -35,7 +35,7 @@ def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[b
         if data is not None and len(data) <= STEP_RESULT_BYTES_MAX:
             return data, note
     # An adapter records a library's values, which the program cannot change.
-    if call.result.may_hold_any and spec is NO_SPEC:
+    if call.result.may_hold_any and spec.is_programs_own:
         try:
             with refusing_enums():
                 return encode_result(call.result, value, agent, call.name, call.codec), ""
@@ -48,9 +48,12 @@ def encode_with_note(context: Context, call: StepCall, value: object) -> tuple[b
 def refuse_lost_enum(context: Context, call: StepCall, notes: str) -> None:
     """Fail the turn if the running code has written such a note."""
     if not context.closed and (part := note_in(notes, _prefix(context, call))):
+        remedy = "Declare its type in the function's return annotation"
+        if spec_of(call.function).wrapped_call is not None:
+            remedy = "Define its class at module level, and declare that type for a record's field"
         mistake = (
             f"agent {context.self_id}: the {part} is under Any, so it would come back as its plain value. "
-            "Declare its type in the function's return annotation, or return its .value"
+            f"{remedy}, or return its .value"
         )
         if not context.waives(checks.UNTYPED_ENUM, mistake):
             retry = "Then retry: the step's result is recorded, and it will not run again"

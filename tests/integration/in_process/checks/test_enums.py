@@ -294,3 +294,24 @@ async def test_a_captured_enum_from_init_fails_the_start_and_no_epoch(durability
             await cluster.epoch()
             await cluster.crash("p1")
             await (cluster.resume() if durability == "turn" else cluster.restore())
+
+
+def local_member():
+    class Verdict(enum.StrEnum):
+        BLOCK = "block"
+
+    return Verdict.BLOCK
+
+
+@pytest.mark.parametrize("result", [local_member(), Paint(Color.RED, Color.RED), Model(extra=Color.RED)], ids=repr)
+async def test_a_once_function_is_refused_an_enum_that_would_lose_its_class(result):
+    calls = []
+
+    @once
+    async def judge():
+        calls.append("judge")
+        return result
+
+    async with started(desk_with(lambda desk, ctx: judge())) as cluster:
+        await assert_stays_refused(cluster)
+    assert calls == ["judge"]
