@@ -82,6 +82,14 @@ def read_stored_result(schema: Schema, data: bytes, *, is_message: bool) -> Any:
     return value
 
 
+def read_answer(schema: Schema, data: bytes) -> Any:  # noqa: ANN401 - as above
+    """Like `read_stored_result` after a deploy. Otherwise an answer may lack a field because its sender left it out."""
+    run = getattr(TURN_CONTEXT.get(), "run", None)
+    if run is not None and schema.has_records and run.records.has_other_code:
+        return read_stored_result(schema, data, is_message=True)
+    return read_outcome(schema, data)
+
+
 def _describe_rename(unknown: Sequence[UnknownField]) -> str:
     for field in unknown:
         if field.left_out:

@@ -4,7 +4,7 @@ import contextlib
 import datetime
 import decimal
 import uuid
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 
 import msgspec
 import pydantic
@@ -15,6 +15,7 @@ from cleancut.testing import Cluster
 from participant.state.dropped_fields import read_reply
 from participant.state.encoding.schema import Schema
 from tests.support.old_turns import as_earlier_release
+from tests.support.waiting import until
 
 CENTS = 500
 
@@ -105,3 +106,47 @@ async def test_a_replay_does_not_get_another_result_unless_an_earlier_release_be
         await cluster.answer(question.token, True)
         await cluster.idle()
         assert cluster["till/main"].cents == CENTS
+
+
+@dataclass
+class Refund:
+    cents: int
+
+
+@dataclass
+class FreshRefund(Refund):
+    id: uuid.UUID = field(default_factory=uuid.uuid4)
+
+
+@dataclass
+class SteadyRefund(Refund):
+    currencies: list[str] = field(default_factory=lambda: ["EUR"])
+
+
+async def test_a_replay_does_not_get_another_answer(tmp_path):
+    def program(refund):
+        class Desk(Agent, kind="desk"):
+            @handler
+            async def on_say(self, ctx: Context, say: Say) -> None:
+                answer = await ctx.ask("How much?", answer=refund)
+                await ctx.ask("Book it?")
+                booked.append(answer.cents)
+
+        return Participant(Desk("a"), folder=tmp_path)
+
+    async def token_of(team, text):
+        return await until(lambda: next((asked.token for asked in team.questions() if asked.question == text), None))
+
+    booked = []
+    async with program(Refund) as team:
+        await team.ingest("desk/a", Say("go"))
+        await team.answer(await token_of(team, "How much?"), {"cents": CENTS})
+        await token_of(team, "Book it?")
+    async with program(FreshRefund) as team:
+        (letter,) = await until(lambda: team.dead_letters)
+        assert "fresh-default" in letter.reason
+    async with program(SteadyRefund) as team:
+        await team.retry_dead_letters()
+        await team.answer(await token_of(team, "Book it?"), True)
+        await until(lambda: booked)
+    assert booked == [CENTS]
