@@ -7,6 +7,7 @@ run that is about to be held. So the newest value waits until the run has caught
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from participant.agents.workflows.status import DATA_POSITION, data_entry, publication_of
@@ -48,7 +49,9 @@ class DataPublisher:
         self._waiting = self._cell.encode(value)
         self._count += 1
         self._exact.after_replay[DATA_FIELD] = self._publish_unless_replaying
-        self._publish_unless_replaying()
+        # A retry or edited code may set fewer values. Only its next request shows that no later one follows.
+        if self._count >= self._published()[0]:
+            self._publish_unless_replaying()
 
     def _publish_unless_replaying(self) -> None:
         if not self._is_replaying():
@@ -59,11 +62,21 @@ class DataPublisher:
         if self._exact.is_behind:
             return True
         if run.history.failures:  # a retry has no binding script, and may take another path
-            return bool(run.history.ahead or run.records.matcher.unmatched)
+            return self._has_records_left()
         # The script ends at its last request, but the earlier run may have published after that.
-        entry = run.records.journal.get(DATA_POSITION)
-        count, code_version = (0, 0) if entry is None else publication_of(entry)
-        return self._count < count and code_version == run.records.code_version
+        count, code_version = self._published()
+        return self._count < count and (code_version == run.records.code_version or bool(run.history.ahead))
+
+    def _has_records_left(self) -> bool:
+        """``repeatable`` steps do not count. A retry never comes to the notice about its last attempt's error."""
+        unmatched = self._run.records.matcher.unmatched
+        left = chain(unmatched, self._run.history.ahead)
+        return any(position not in unmatched or not unmatched[position].traits.repeatable for position in left)
+
+    def _published(self) -> tuple[int, int]:
+        """Return the count and the code version of the turn's latest publication."""
+        entry = self._run.records.journal.get(DATA_POSITION)
+        return (0, 0) if entry is None else publication_of(entry)
 
     def flush(self) -> None:
         """Queue the value that waits, if any. The end of a round calls this too."""

@@ -350,3 +350,55 @@ async def test_a_total_adds_data_up_and_doubts_a_round_that_has_moved_it(starter
 def test_a_quantity_refuses_a_path_that_leads_to_no_number(flow, path):
     with pytest.raises(ConfigError, match="has no number at"):
         Quantity({flow: path})
+
+
+PAYING = """
+from cleancut import Backoff, Retry, workflow
+
+async def pay():
+    pass
+
+async def look_up():
+    raise ConnectionError
+
+@workflow(data=str)
+async def order(ctx):
+    ctx.set_data("unpaid")
+    await ctx.step(pay)
+    ctx.set_data("paid")
+    await ctx.step(look_up, repeatable=True, retry=Retry(attempts=9, backoff=Backoff(first=9999, maximum=9999)))
+    return "done"
+"""
+
+
+async def test_edited_code_publishes_no_earlier_value_at_its_last_recorded_step(monkeypatch, published):
+    async with Deploys(monkeypatch, PAYING) as site:
+        await site.team.start(site.app.order, "1")
+        await site.cluster.idle()
+        await site.deploy({'"done"': '"finished"'})
+        await site.cluster.idle()
+        assert published == ["unpaid", "paid"]
+        await site.deploy({'"paid"': '"settled"'})
+        await site.cluster.idle()
+        assert published == ["unpaid", "paid", "settled"]
+
+
+@workflow(data=int)
+async def polling(ctx: WorkflowContext) -> None:
+    ctx.set_data(0)
+    await asyncio.sleep(0)
+    if OUTAGES:
+        for number in (1, 2):
+            ctx.set_data(number)
+        await ctx.step(work, 0, repeatable=True)
+        raise ConnectionError(OUTAGES.pop())
+    ctx.set_data(3)
+    await ctx.receive(End)
+
+
+async def test_a_retry_that_takes_a_shorter_path_publishes_only_its_latest_value(published):
+    OUTAGES[:] = ["the bank is down"]
+    async with Cluster(hosts=[polling]) as cluster:
+        await cluster.client.start(polling, "1")
+        await cluster.advance("1h")
+    assert published == [0, 1, 2, 3]
