@@ -36,6 +36,8 @@ class Wait:
     """Whether the call races against a short timeout of its own."""
     is_repeated = False
     """Whether a saga needs its reply again after a rollback, so that a cancellation waits for it."""
+    is_edited = False
+    """Whether it is a step that may replace one of other code, so that a cancellation waits for its verdict."""
     added = False
     """Whether it is a harmless step that new code has added ahead of recorded events."""
     has_acted = False

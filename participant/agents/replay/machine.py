@@ -25,7 +25,8 @@ Rules:
     6. A cancellation comes after all recorded outcomes, and before any new one.
        Edited code first reaches its lines, even if that takes a new ``repeatable`` step. A running side effect first
        ends, and the handler gets its result. If the handler then commits, that comes first too.
-       A saga first gets the replies that a rollback has taken back.
+       A saga first gets the replies that a rollback has taken back. A step that may replace a recorded one first gets
+       its verdict, which may park the turn.
     7. The calls of tasks that have not received the cancellation continue only if the cleanup waits for them.
     8. A run that is *stuck* stops waiting. It is stuck if it has nothing else to do, or after `REPLAY_TIMEOUT_SECONDS`
        of sleeps and of its own I/O. Recorded events that it has not reached are then dropped.
@@ -396,6 +397,8 @@ class ReplayMachine:
         is_behind = has_records_left or self.is_catching_up
         if is_behind and (others := [wait for wait in self.ready.values() if wait.position != CANCELLATION]):
             return self._deliver_new(others, idle)
+        if is_behind and idle.has_stalled and any(wait.is_edited for wait in self.calls.values()):
+            return self._wait(idle, if_stuck=lambda: (ReleaseStalled(),), expects=self._has_call_before_cancellation())
         if request := idle.request("waits_for_effects", "is_acting"):
             return request
         cancel = partial(self._cancel_after_effects, idle)
@@ -422,11 +425,13 @@ class ReplayMachine:
         return self._deliver_new([self.ready[CANCELLATION]], idle)
 
     def _cancellation_awaits_call(self) -> bool:
-        """Whether a pending cancellation waits for a call that leads to a saga's actions, or to edited code's lines."""
+        """Whether a pending cancellation waits for a call that leads to a saga's actions, or to an edit's records."""
         if CANCELLATION not in self.ready:
             return False
         open_calls = (wait for position, wait in self.calls.items() if position not in self.ready and not wait.parks)
-        return any(wait.is_repeated or (self.is_catching_up and wait.is_simple_step) for wait in open_calls)
+        return any(
+            wait.is_repeated or wait.is_edited or (self.is_catching_up and wait.is_simple_step) for wait in open_calls
+        )
 
     def _end_holding(self, idle: Idle) -> Effects:
         """Release the held calls if the handler is waiting for their tasks, for example through ``asyncio.shield``."""

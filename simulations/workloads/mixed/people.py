@@ -154,7 +154,7 @@ class Users:
         outcome = await self._workload.tools.find(self._workload.moved_refund(turn) or turn.token)
         settlement: Settlement = outcome if isinstance(outcome, DidNotHappen) else Happened(outcome)
         if turn.cause == "diverged" and isinstance(settlement, Happened):
-            # A cancelled turn never reaches its renamed fee. The new step is then its refund, which must still run.
+            # A cancelled turn may not reach its renamed fee. The new step is then its refund, which must still run.
             is_same = "old_fee" in turn.reason and "new_fee" in turn.reason
             settlement = TakeRecorded() if is_same else DidNotHappen()
         with suppress(SnapshotError):  # if the turn is still parked, the next poll retries

@@ -146,7 +146,7 @@ class Mixed(SameWay):
         Raises:
             Violation: P11.
         """
-        # A turn cancelled at its renamed fee never reaches its later steps, so their records stay unmatched.
+        # A turn cancelled at its renamed fee may not reach its later steps, whose records then stay unmatched.
         if "_fee" in turn.reason:
             self._at_a_fee.add(turn.message.id)
         commits = "calls ctx.commit()" in turn.reason and turn.message.id in self._at_a_fee
@@ -169,7 +169,7 @@ class Mixed(SameWay):
     def logged(self, record: LogRecord) -> None:
         """Write off only what a replay may rightly leave out. Any other block after a rollback is a hang.
 
-        A turn that is cancelled at its renamed fee never reaches its later steps. A retry need not return to a service
+        A turn that is cancelled at its renamed fee may not reach its later steps. A retry need not return to a service
         that was down, whose outcome stays unknown.
         """
         if self.options.change in {"function", "step"} or "(outcome unknown): service(" in record.getMessage():

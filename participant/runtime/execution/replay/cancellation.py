@@ -157,6 +157,11 @@ class RunCancelling:
         return self.event is not None and self.event.seen
 
     @property
+    def precedes_cleanup(self) -> bool:
+        """Whether this is the handler's run, and no run of the turn has received a cancellation."""
+        return self._outer is None and (self.event is None or not (self.event.seen or self.event.was_seen))
+
+    @property
     def awaits_script(self) -> bool:
         """Whether the cancellation waits for edited code to reach its lines, which its cleanup must know."""
         return self.event is not None and not self.event.seen and self._state.sequencer.is_catching_up

@@ -28,7 +28,7 @@ class Renames:
         self._borrowed: dict[Position, tuple[Operation, Position]] = {}
         """Recorded positions that a new step has borrowed -> that step and its original position."""
 
-    def order(self, operation: Operation, *, is_newly_cancelled: bool) -> None:
+    def order(self, operation: Operation) -> None:
         """If a step may be a renamed one, give it the old step's position in the delivery order."""
         if operation.position in self._borrowed:
             self._reclaim_position(operation)
@@ -44,11 +44,7 @@ class Renames:
         old = next((record for record in candidates if record.position not in self._renamed), None)
         if old is None or self._is_added_before(call, old):
             return
-        follows = old.position in ahead and old.position not in records.earlier.failed
-        # A new cancellation ends the turn at a renamed step, so that no operator has to decide about it.
-        # If the step already has its outcome, the turn must instead replay up to where it was.
-        ends_here = is_newly_cancelled and call.position not in records.earlier.ended
-        if follows and not ends_here:
+        if old.position in ahead and old.position not in records.earlier.failed:
             self._borrowed[old.position] = operation, operation.position
             operation.position = old.position
             self._renamed[old.position] = None

@@ -185,6 +185,7 @@ class Dispatcher:
             # Phase 2: ask the table and do what it says, until the call has an outcome. Each round adds a fact.
             verdict = decide(call, state.facts)
             while not isinstance(verdict, Recorded):
+                operation.is_edited &= isinstance(verdict, Need | Copy | Park)  # otherwise it has its verdict
                 try:
                     await (self._execute(state, verdict) if isinstance(verdict, Do) else self._act(state, verdict))
                 except StepSuspended:
@@ -336,6 +337,7 @@ class Dispatcher:
         if facts is not None:
             facts.failed_before = run.history.failures > 0
             facts.cancelled = run.cancelling.is_unaware(operation)
+            facts.precedes_cleanup = run.cancelling.precedes_cleanup
             facts.claimed = state.claimed
             if facts.claimed is None:
                 facts.journal = state.host.journals.get(state.context.turn_id, _NO_JOURNAL)
@@ -344,6 +346,8 @@ class Dispatcher:
                 facts.has_ended = run.renames.has_ended(operation)
                 # The steps of a cleanup follow the cancellation, which itself waits for a step that catches up.
                 facts.passes_steps = run.overtaking(state.call) is not None and not run.cancelling.awaits(operation)
+                is_edited = facts.precedes_cleanup and facts.passes_steps and run.records.has_other_code
+                facts.is_edited = operation.is_edited = is_edited
                 facts.renamed = run.renames.is_renamed(operation)
         return facts
 

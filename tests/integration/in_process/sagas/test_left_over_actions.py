@@ -105,21 +105,37 @@ async def test_the_earlier_code_compensates_everything_and_the_task_lists_nothin
     assert not NIGHTS
 
 
-@pytest.mark.parametrize("edit", ["add", "rename"])
-async def test_the_first_remedy_for_an_action_that_accepted_code_has_missed_refunds_it(tmp_path, agent, edit):
-    def purchase(edit=""):
-        async def body(ctx):
-            async with ctx.saga() as saga:
-                if edit == "add":
-                    await saga.step(book_night, 1, compensate=cancel_night)
+def purchase(edit=""):
+    async def body(ctx):
+        async with ctx.saga() as saga:
+            if edit == "add":
+                await saga.step(book_night, 1, compensate=cancel_night)
+            if edit != "remove":
                 await saga.step(charge, PRICE, compensate=refund, name="pay" if edit == "rename" else "charge")
-                await ctx.ask("Keep it?", answer=bool)
+            await ctx.ask("Keep it?", answer=bool)
 
-        return body
+    return body
 
+
+@pytest.mark.parametrize("edit", ["add", "rename"])
+async def test_a_cancelled_saga_waits_at_an_edited_action_and_then_refunds(tmp_path, agent, edit):
     original = purchase()
     async with edited_shop(tmp_path, original) as shop:
         await cancel_under_accepted_code(shop, agent, purchase(edit))
+        assert "Deploy code that makes the recorded call" in parked(shop).reason
+        assert CARD == [PRICE]
+        await shop.deploy(original)
+        await shop.cluster.advance(5)
+        status = await shop.cluster.task(agent).status()
+        assert (status.state, status.failures) == ("cancelled", [])
+    assert CARD == [PRICE, -PRICE]
+    assert not NIGHTS
+
+
+async def test_the_first_remedy_for_an_action_that_accepted_code_has_missed_refunds_it(tmp_path, agent):
+    original = purchase()
+    async with edited_shop(tmp_path, original) as shop:
+        await cancel_under_accepted_code(shop, agent, purchase("remove"))
         (failure,) = (await shop.cluster.task(agent).status()).failures
         assert "cannot compensate that. Deploy the earlier code, retry the message" in failure.reason
         assert CARD == [PRICE]
@@ -130,6 +146,7 @@ async def test_the_first_remedy_for_an_action_that_accepted_code_has_missed_refu
         else:
             await shop.cluster.retry_dead_letters(agent=agent)
         await shop.cluster.advance(5)
+        await accept(shop)
         assert not (await shop.cluster.task(agent).status()).failures
     assert CARD == [PRICE, -PRICE]
     assert not NIGHTS

@@ -177,7 +177,16 @@ def test_result_for_other_arguments_needs_operator_approval():
     assert verdict(step(), entry(step(cents=7), accepted=step().intent), claimed=Known(old)) == Recorded(end)
     assert verdict(step(diverged="ask"), old, claimed=Known(old)) == Ask(old.token, end)
     parked(verdict(step(diverged="ask"), old, claimed=Known(old), person_refused=True), StepDiverged)
-    assert verdict(step(), old, claimed=Known(old), cancelled=True) == Need(Source.CANCELLATION)
+
+
+def test_a_cancellation_spares_the_decision_only_if_the_cleanup_could_miss_nothing():
+    paid = entry(step(cents=7))
+    parked(verdict(step(), paid, claimed=Known(paid), cancelled=True, precedes_cleanup=True), StepDiverged)
+    assert verdict(step(), paid, claimed=Known(paid), cancelled=True) == Need(Source.CANCELLATION)
+    failed = entry(step(cents=7), State.FAILED)
+    facts = {"claimed": Known(failed), "cancelled": True, "precedes_cleanup": True}
+    assert verdict(step(), failed, **facts) == Need(Source.CANCELLATION)
+    parked(verdict(step(), failed, has_later_effects=lambda: True, **facts), StepDiverged)
 
 
 def test_decision_for_a_step_with_another_spelling():
