@@ -197,7 +197,10 @@ async def test_the_hundredth_round_runs_and_stores_as_much_as_the_tenth():
         await cluster.resume()
         await cluster.idle()
         host = cluster.participants["p1"]._running().roster.get("weekly/1")
-        return len(EVENTS), [len(journal) for journal in host.journals.values()], len(host.mailbox)
+        # Timing decides whether a round writes a page of its replay history.
+        kinds = [sorted(position[0] for position in journal) for journal in host.journals.values()]
+        assert kinds in ([["status", "step"]], [["status", "step", "trail"]])
+        return len(EVENTS), len(host.mailbox)
 
     async with Cluster(hosts=[weekly], durability="turn", idle_after=None) as cluster:
         await cluster.client.start(weekly, "1", Rental(), 200)
