@@ -42,9 +42,11 @@ from participant.agents.failures.retry_after import errors_in
 from participant.agents.steps.demand import Limited, limit_of
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.rules import PLAIN, Parking, WithSteps, is_async
+from participant.agents.steps.unsettled import Unsettled
 from participant.effects.entries import shown_arguments
+from participant.state.strict import StrictError
 from protocol import LocalProtocolError
-from protocol.errors import FencedError, StoreError, describe
+from protocol.errors import FencedError, NoHost, StoreError, describe
 from protocol.following import Unfinished
 from protocol.ids import agent_id
 from protocol.limits import QUESTION_BYTES_MAX
@@ -176,14 +178,18 @@ def step_name_of(tool: str) -> str:
     return f"tool {ascii(tool)[1:-1][:100]}"
 
 
+def _as_result(text: str, unknown: object) -> Any:
+    """Give a text the form of a tool's result. `unknown` is as for `tool_step`."""
+    if callable(unknown):
+        return unknown(text)
+    return text if unknown == UNKNOWN else unknown
+
+
 def step_options(name: str, cut_off: CutOff, unknown: object, codec: Codec | None) -> dict[str, Any]:
     """Return the options of `Context.step` for a tool with this rule."""
 
     async def tell(token: str) -> object:
-        if not (callable(unknown) or unknown == UNKNOWN):
-            return unknown
-        text = described(await started_calls(token), UNKNOWN)
-        return unknown(text) if callable(unknown) else text
+        return _as_result(described(await started_calls(token), UNKNOWN), unknown)
 
     rules: dict[str, dict[str, Any]] = {"doubt": {}, "tell": {"resolve": tell}, "repeat": {"repeatable": True}}
     return {"name": step_name_of(name), "codec": codec, "timeout": None, **rules[checked_rule(cut_off)]}
@@ -208,12 +214,20 @@ class _Call(Work):
     """The function of a tool's step."""
 
     def __init__(
-        self, name: str, arguments: object, run: Callable[[], Any], cut_off: CutOff, rules: ToolRules | None
+        self,
+        name: str,
+        arguments: object,
+        run: Callable[[], Any],
+        cut_off: CutOff,
+        rules: ToolRules | None,
+        unknown: object,
     ) -> None:
         super().__init__(run, shown=_shown(arguments))
         self.spec.equal_by = (_parsed(arguments), *ANSWERS.get())
         self._name = name
         self._cut_off = cut_off
+        self._unknown = unknown
+        self._is_declared_effect = not isinstance(cut_off, _DefaultRule)
         self._rules = rules or _RULES.get() or ToolRules()
         self.spec.limit = tool_limit(name, self._rules.limited.get(name))
         self.spec.no_files = self._rules.read_only.get(name, False)
@@ -223,13 +237,16 @@ class _Call(Work):
         if (call := OPEN_CALL.get()) is not None:
             entry, self._read_result = call
             self.spec.tool_call_id = entry.id
-            has_rule = not isinstance(cut_off, _DefaultRule)
-            self._is_declared_effect = has_rule or entry.needed_approval or bool(ANSWERS.get())
+            self._is_declared_effect |= entry.needed_approval or bool(ANSWERS.get())
             self.spec.is_failure = self._has_failed
         self._stretch = SafeSection(name, getattr(cut_off, "reading", None))
         # The tools of a run that is not recorded would act without a trace.
         records_all_runs = load_adapters()
         self.spec.only_runs_agents = records_all_runs and self._stretch.begins_safely
+        self.spec.is_tool = True
+        self.spec.is_declared_effect = (
+            cut_off == "doubt" and self._is_declared_effect and not self.spec.only_runs_agents
+        )
 
     def earlier_result(self, arguments: object) -> str | None:
         """In a retried dead letter, return the text that replaces this call, as an operator's result would."""
@@ -250,8 +267,15 @@ class _Call(Work):
             return False
         return all(allows_another_call(error, is_declared_effect=self._is_declared_effect) for error in errors)
 
-    def settings(self, unknown: object, codec: Codec | None) -> dict[str, Any]:
-        settings = step_options(self._name, self._cut_off, unknown, codec)
+    def _ends_for_good(self, error: Exception) -> bool:
+        """Whether no retry of the turn continues the tool after this error."""
+        if isinstance(error, Rejected | StepFailed | Unsettled):
+            return True
+        is_tools_own = not isinstance(error, NotDone | Parking | FencedError | NoHost | StoreError | StrictError)
+        return is_tools_own and self._cut_off == "doubt" and not self._stretch.is_open
+
+    def settings(self, codec: Codec | None) -> dict[str, Any]:
+        settings = step_options(self._name, self._cut_off, self._unknown, codec)
         if self._cut_off != "repeat":
             settings["resolve"] = WithSteps(self._stretch.again, settings.get("resolve"))
         return settings
@@ -262,10 +286,12 @@ class _Call(Work):
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
                 try:
                     returned.set_result(super().blocking())
-                except Rejected, StepFailed:
-                    if name := half_done_step():
+                except Exception as error:
+                    if self._ends_for_good(error) and (name := half_done_step(error)):
                         leave_in_doubt_blocking(name)
-                    raise
+                    if not isinstance(error, Unsettled):
+                        raise
+                    returned.set_result(_as_result(str(error), self._unknown))
             return returned.result()
 
     async def awaiting(self, *_: object) -> Any:
@@ -274,10 +300,12 @@ class _Call(Work):
             with tracked(runs_to_end=self._cut_off != "repeat") as returned:
                 try:
                     returned.set_result(await super().awaiting())
-                except Rejected, StepFailed:  # both say that nothing has happened
-                    if name := half_done_step():
+                except Exception as error:
+                    if self._ends_for_good(error) and (name := half_done_step(error)):
                         await leave_in_doubt(name)
-                    raise
+                    if not isinstance(error, Unsettled):
+                        raise
+                    returned.set_result(_as_result(str(error), self._unknown))
             return returned.result()
 
     @contextmanager
@@ -365,19 +393,23 @@ async def tool_step[T](
         run: Calls the tool.
         cut_off: The result of `ToolRules.of`.
         unknown: The result under the rule ``tell``: `UNKNOWN` in the form that `run` returns. Or a function that gives
-            a text this form. That text also lists the calls that were made inside the tool.
+            a text this form. That text also lists the calls that were made inside the tool. A call that is
+            refused because an earlier one is in doubt gets its result in the same way.
         codec: Encodes a result that cannot be saved directly.
         rules: The rules for runs nested in the tool. See `rules_around`.
         in_thread: `run` calls a plain function with ``asyncio.to_thread``. The step is then claimed only once a thread
             is reserved for that.
     """
     ctx = current()
-    call = _Call(name, arguments, run, cut_off, rules)
+    call = _Call(name, arguments, run, cut_off, rules, unknown)
     if codec is None and (earlier := call.earlier_result(arguments)) is not None:
         return cast("T", earlier)
     call.spec.needs_thread = in_thread
     with ctx.lane(call_id), call.around():
-        return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(unknown, codec)))
+        try:
+            return cast("T", await awaited(ctx.step, call.awaiting, arguments, call_id, **call.settings(codec)))
+        except Unsettled as refusal:
+            return cast("T", _as_result(str(refusal), unknown))
 
 
 def tool_step_blocking[T](
@@ -393,11 +425,14 @@ def tool_step_blocking[T](
 ) -> T:
     """`tool_step` for a thread and a plain function."""
     ctx = current().blocking
-    call = _Call(name, arguments, run, cut_off, rules)
+    call = _Call(name, arguments, run, cut_off, rules, unknown)
     if codec is None and (earlier := call.earlier_result(arguments)) is not None:
         return cast("T", earlier)
     with ctx.lane(call_id), call.around():
-        return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(unknown, codec)))
+        try:
+            return cast("T", ctx.step(call.blocking, arguments, call_id, **call.settings(codec)))
+        except Unsettled as refusal:
+            return cast("T", _as_result(str(refusal), unknown))
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,8 @@ Rules:
     * `participant.agents.steps.doubt` says whether a step is in doubt. Any other error can be caught.
     * The program gives an outcome up with the step's ``retry=`` or ``timeout=``, or by cancelling its wait.
     * Inside a step, the attempt that ends is that step's. Its error is then judged by these rules in turn.
-    * A chat's tools and an adapter's steps keep the errors of their framework.
+    * A chat's tools and an adapter's steps keep the errors of their framework. A tool may not be called again, or its
+      framework hands the error to the model. So a step that takes its token is first repeated inside the tool.
     * The error is no replay event. So an error that a replay finds in the history was catchable, and stays so.
 """
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from participant.agents.calls.errors import Rejected
+from participant.agents.failures.policies import Retry
 from participant.agents.steps.nested import top_of
 from participant.agents.steps.options import ONE_ATTEMPT
 from participant.agents.steps.rules import Parking
@@ -31,6 +33,8 @@ HOW_TO_CATCH: Final = (
     "To let the handler catch such an error, pass repeatable=True for a read, raise StepFailed for a refusal, or "
     "accept the unknown outcome with retry=Retry(attempts=1)"
 )
+_ATTEMPTS_IN_CHAT_MAX: Final = 9
+"""They take about 25 s with the default backoff. A user waits for the reply meanwhile."""
 
 
 def describe_doubt(error: str, *, is_refusal: bool) -> str:
@@ -53,6 +57,17 @@ def hides_errors(context: Context, step: StepCall) -> bool:
     if top_of(context).is_conversation or spec_of(step.function) is not NO_SPEC:
         return False
     return step.retry is ONE_ATTEMPT
+
+
+def retry_in_doubt(context: Context, step: StepCall, error: Exception) -> Retry:
+    """Return the policy that applies to a step once this error has left it in doubt."""
+    is_safe_with_token = step.idempotent and not step.harmless
+    if not is_safe_with_token or step.retry is not ONE_ATTEMPT or error is step.own_timeout:
+        return step.retry
+    policy = context.host.agent.failure
+    if not (top_of(context).is_conversation and isinstance(policy, Retry)):
+        return step.retry
+    return Retry(attempts=min(policy.attempts, _ATTEMPTS_IN_CHAT_MAX), backoff=policy.backoff)
 
 
 def ends_attempt(context: Context, step: StepCall, error: Exception) -> bool:

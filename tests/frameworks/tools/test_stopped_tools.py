@@ -234,6 +234,28 @@ async def test_a_tool_that_has_paid_books_it_after_a_restart(rig, world, framewo
         assert (world.paid, await host.call("account/books", Balance())) == ([30], 30)
 
 
+@pytest.mark.thorough(but=["None-epoch-stopped-book-0-True-langgraph", "repeat-turn--book-1-False-openai_agents"])
+@each_framework
+@pytest.mark.parametrize(
+    ("cut_off", "durability", "last_epoch", "killed_at", "booked", "is_in_doubt"),
+    [
+        ("repeat", "turn", "", "book", 1, False),
+        ("repeat", "epoch", "paying", "book", 1, False),
+        ("repeat", "epoch", "stopped", "end", 1, False),
+        (None, "turn", "", "book", 1, True),
+        (None, "epoch", "stopped", "book", 0, True),
+        (None, "epoch", "paying", "end", 1, False),
+    ],
+)
+def test_after_a_kill_a_stopped_tool_books_its_payment_or_is_in_doubt(
+    rig, framework, cut_off, durability, last_epoch, killed_at, booked, is_in_doubt
+):
+    programs = "tests.frameworks.programs.team_programs:tests.frameworks.programs.stopped_tool_programs"
+    rig.kill_at(killed_at, f"{programs}:stop_refund", framework, cut_off, durability, last_epoch)
+    assert rig.run(f"{programs}:continue_chat", framework, cut_off, durability) == [booked, is_in_doubt]
+    assert rig.tool_calls()["pay"] == 1
+
+
 @each_framework
 async def test_a_tool_that_has_only_read_stops_at_once_and_pays_nothing(rig, world, framework):
     async with host_of(rig, framework) as host:

@@ -43,7 +43,8 @@ from participant.agents.steps.rules import (
 )
 from participant.agents.steps.side_effects import side_effects
 from participant.agents.steps.spec import spec_of
-from participant.effects.entries import Kind
+from participant.agents.steps.unsettled import own_effects_in
+from participant.effects.entries import Kind, took_effect
 from participant.runtime.execution.replay.sequencer import Sequencer, Waiter
 from protocol.calls import CALL
 
@@ -142,7 +143,7 @@ class RunCancelling:
         self._has_deadline = False
         self._is_overdue = False
         self.half_done: list[str] = []
-        """The repeatable steps of a chat that the cancellation has stopped after a side effect of their own."""
+        """The steps of a chat that the cancellation has stopped after a side effect of their own."""
         self.must_book = False
         """In the run of a chat's tool: it has had a side effect, and none of its calls has changed anything since."""
 
@@ -250,6 +251,13 @@ class RunCancelling:
 
     def _half_done_steps(self) -> Iterator[str]:
         """Any other step that is stopped keeps its claim, and so is in doubt by itself."""
+        for operation in self._own_calls():
+            tool = operation.call
+            if isinstance(tool, StepCall) and not tool.repeatable and spec_of(tool.function).is_tool:
+                # Its claim looks like that of an interrupted search, which the chat may call again.
+                earlier = own_effects_in(tool.position_id, self._records.nested.entries)
+                if tool.has_own_effect or any(map(took_effect, earlier)):
+                    yield tool.name
         for inner in self._inner():
             step = inner._state.step
             begun = (call for call in inner._own_calls() if call.step or inner._records.reached_before(call))

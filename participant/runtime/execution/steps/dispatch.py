@@ -84,6 +84,7 @@ from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
+from participant.runtime.execution.steps.unsettled_chats import refuse_if_unsettled
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
 from protocol.epochs.journal import CHANGED_ARGUMENT, CHANGED_STATE, LOST_ENUM
@@ -574,6 +575,8 @@ class Dispatcher:
             self._check_key_reuse(state, known.entry)
         state.claimed = known
         state.token = known.entry.token
+        if state.host.open_effects and known.entry.ended:
+            state.host.open_effects.pop(state.token, None)
         if state.facts is None and not _is_own_outcome(known.entry, call):
             self._leave_fast_path(state)
 
@@ -617,6 +620,13 @@ class Dispatcher:
         if mismatch := binding_error(call.function, len(call.arguments), keywords):
             raise TypeError(f"step {name_of(call)} cannot be called with these arguments: {mismatch}")
 
+        if run.top.context.is_conversation and not do.doubt:
+            await refuse_if_unsettled(state.host, call, do.token, self._ledger, self._running.by_token)
+            run.cancel_if_over()
+            if run.top.cancelling.event is not None and run.cancelling.holds(state.operation):
+                self._leave_fast_path(state)
+                return None
+
         existing = self._running.by_token.get(do.token)
         slot = None
         permit = None
@@ -635,6 +645,8 @@ class Dispatcher:
         step, ended = self._begin_or_join(state, call, do, existing, slot, permit)
         if not call.repeatable:
             state.operation.step = step
+            if state.host.open_effects is not None:
+                state.host.open_effects[do.token] = None
         if step.call.nesting_id != call.position_id:
             note_reached(context, call.position, step.call.nesting_id)
         started = (run.top.calls if context.within else state.calls).started
