@@ -1004,6 +1004,8 @@ class Dispatcher:
             self._running.stop(step)
         elif cancelled:
             self._running.abandon(state.token, repeatable=call.repeatable)
+            if top.context.is_conversation:
+                self._running.end_pauses({call.turn_id})  # the next message may need it settled
         elif step is not None and step.call.repeatable and not state.context.closed and not state.run.history.failures:
             # Only the first attempt stops it. Otherwise a handler that fails after further steps would never get its
             # result.
