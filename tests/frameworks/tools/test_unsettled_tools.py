@@ -259,6 +259,23 @@ async def test_a_model_cannot_repeat_a_payment_whose_error_a_tool_has_caught(rig
         assert list(await in_doubt(rig)) == ["send_money"]
 
 
+async def test_a_step_in_doubt_outlasts_the_epochs_of_its_turn(rig, bank):
+    bank.losses = 1
+    async with host_of(rig, "pydantic_ai", cut_off={"refund_and_wait": "repeat", "refund_directly": "doubt"}) as host:
+        await host.call(ANN, "try_refund 30")
+        for tool in ("search", "refund_directly"):
+            bank.losses = 1
+            with pytest.raises(Rejected):
+                await host.call(ANN, f"{tool} 1")
+        await stop_when(host, "refund_and_wait 5", host.questions)
+        await host.call(ANN, "thanks")
+        steps = host._effect_ledger()
+        await until(lambda: not steps.busy)
+        steps.retention.expire(oldest=ALWAYS)
+        await until(lambda: not steps.busy)
+        assert sorted(await in_doubt(rig)) == ["rest of tool refund_and_wait", "send_money", "tool refund_directly"]
+
+
 async def test_the_default_error_function_of_the_sdk_hides_no_lost_answer(rig, bank):
     import agents
 

@@ -81,6 +81,8 @@ class EntryCloser:
     def turn_done(self, context: Context, calls: TurnSteps, run: HandlerRun | None) -> None:
         """Close the entries of a turn that will not run again."""
         calls.tokens.update(dict.fromkeys(self._inner_tokens(context)))
+        if context.is_conversation:
+            self._keep_steps_in_doubt(context, calls)
         given_up: list[Entry] = []
         if (undone := context.host.undone_effects) is not None:
             given_up = [] if run is None else self._undone.given_up_again(run)
@@ -94,6 +96,17 @@ class EntryCloser:
             self._runner.spawn(
                 self._close_turn(context, calls, history, given_up, self._ledger.epoch(), self._ledger.fence())
             )
+
+    def _keep_steps_in_doubt(self, context: Context, calls: TurnSteps) -> None:
+        """A chat commits beside such steps. If they expired with its turn, it could repeat them."""
+        journal = context.host.journals.get(context.turn_id, {})
+        for position, traits in calls.started.items():
+            token = calls.reached.get(position)
+            if not token or position in journal or traits is None or traits.harmless:
+                continue
+            # A tool without a rule may be a failed search, which nobody should have to settle.
+            if not traits.tool_call_id or (context.host.open_effects or {}).get(token):
+                self._running.abandon(token, repeatable=False)
 
     def _inner_tokens(self, context: Context) -> Iterator[str]:
         """Yield the tokens of the turn's nested steps, including those of earlier attempts."""

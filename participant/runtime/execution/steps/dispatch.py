@@ -42,6 +42,7 @@ from participant.agents.steps.rules import (
     outcome_of,
 )
 from participant.agents.steps.side_effects import is_side_effect
+from participant.agents.steps.spec import spec_of
 from participant.agents.steps.table import (
     COPYING,
     Ask,
@@ -646,7 +647,7 @@ class Dispatcher:
         if not call.repeatable:
             state.operation.step = step
             if state.host.open_effects is not None:
-                state.host.open_effects[do.token] = None
+                state.host.open_effects[do.token] = spec_of(call.function).is_declared_effect
         if step.call.nesting_id != call.position_id:
             note_reached(context, call.position, step.call.nesting_id)
         started = (run.top.calls if context.within else state.calls).started

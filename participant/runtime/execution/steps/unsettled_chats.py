@@ -44,7 +44,7 @@ async def _open_effects(
     if host.open_effects is None:
         found = await _search(host.id, ledger)
         # A parallel tool may have finished its own search meanwhile, and started.
-        host.open_effects = dict.fromkeys(entry.token for entry in found) | (host.open_effects or {})
+        host.open_effects = {entry.token: False for entry in found} | (host.open_effects or {})
     entries = []
     for token in list(host.open_effects):
         step = running.get(token)
