@@ -41,10 +41,9 @@ async def _open_effects(
     host: AgentHost, turn_id: bytes, ledger: LedgerClient, running: Mapping[str, RunningStep]
 ) -> list[Entry]:
     """Return a chat's side effects without an outcome, except those that this turn is running."""
-    if host.open_effects is None:
-        found = await _search(host.id, ledger)
-        # A parallel tool may have finished its own search meanwhile, and started.
-        host.open_effects = {entry.token: False for entry in found} | (host.open_effects or {})
+    found = await _search(host.id, ledger) if host.open_effects is None else []
+    if host.open_effects is None:  # a parallel tool may have finished its own search meanwhile, and started
+        host.open_effects = {entry.token: False for entry in found}
     entries = []
     for token in list(host.open_effects):
         step = running.get(token)
