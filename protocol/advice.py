@@ -22,7 +22,7 @@ EXTRAS: Final = {
     "opentelemetry": ("opentelemetry-api>=1.30,<2",),
     "langgraph": ("langgraph>=1.2.4,<2",),
     "pydantic-ai": ("pydantic-ai-slim>=2.68,<3",),
-    "openai-agents": ("openai-agents>=0.24,<0.31",),
+    "openai-agents": ("openai-agents>=0.24,<0.33",),
     "a2a": ("a2a-sdk[http-server]>=1.4.1,<2",),
     "ag-ui": ("ag-ui-protocol>=1,<2", "starlette>=0.46"),
     "ai-sdk": ("starlette>=0.46",),

@@ -4,8 +4,11 @@
 
 from __future__ import annotations
 
+import pkgutil
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, Final
 
 from cleancut.adapters.origins import building_prompt
@@ -24,10 +27,20 @@ _CHECK_CALL: Final = "_execute_tool_input_guardrails"
 _CHECK_RESULT: Final = "_execute_tool_output_guardrails"
 _FORMAT_FAILURE: Final = "maybe_invoke_function_tool_failure_error_function"
 
+
+def _model_getters() -> list[str]:
+    """The names through which the runner gets the model for a request."""
+    with suppress(ImportError):  # `FRAMEWORK` reports a missing SDK
+        if find_spec("agents.run_internal.model_turn"):
+            # Since 0.32. `run_loop.get_model` still exists there, but nothing calls it.
+            return [f"agents.run_internal.{module}:_get_turn_model" for module in ("model_turn", "turn_input")]
+    return ["agents.run_internal.run_loop:get_model"]
+
+
 FRAMEWORK: Final = Framework(
     package="openai-agents",
     oldest="0.24.0",
-    newest="0.30.0",
+    newest="0.32.0",
     extra="openai-agents",
     hooks={
         "agents:FunctionTool": ("_is_agent_tool", "_agent_instance"),
@@ -36,12 +49,12 @@ FRAMEWORK: Final = Framework(
         "agents:Handoff._agent_ref": (),
         "agents.run:AgentRunner.run": ("starting_agent", "input"),
         "agents.run:AgentRunner.run_streamed": ("starting_agent", "input"),
-        "agents.run_internal.run_loop:get_model": ("agent", "run_config"),
+        **dict.fromkeys(_model_getters(), ("agent",)),
         f"agents.run_internal.tool_execution:{_INVOKE}": ("function_tool", "context", "arguments"),
         f"agents.run_internal.tool_execution:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
         f"agents.run_internal.tool_execution:{_CHECK_CALL}": ("tool_context",),
         f"agents.run_internal.tool_execution:{_CHECK_RESULT}": ("tool_context", "tool_output_guardrail_results"),
-        "agents.run_internal.tool_execution:format_shell_error": (),
+        "agents.run_internal.tool_actions:format_shell_error": (),
         f"agents.tool:{_FORMAT_FAILURE}": ("function_tool", "context", "error"),
         "agents.tool:resolve_function_tool_failure_error_function": (),
         "agents.tool:_FunctionToolInvocationResult": ("output", "is_sdk_generated_error"),
@@ -53,13 +66,13 @@ FRAMEWORK: Final = Framework(
 with FRAMEWORK.importing():
     import agents
     from agents.run import AgentRunner
-    from agents.run_internal import run_loop, tool_actions, tool_execution
+    from agents.run_internal import tool_actions, tool_execution
     from openai import _models
 
 InvocationResult: Final = agents.tool._FunctionToolInvocationResult
 construct_type: Final = _models.construct_type
 format_failure: Final = getattr(tool_execution, _FORMAT_FAILURE)
-format_shell_error: Final = tool_execution.format_shell_error
+format_shell_error: Final = tool_actions.format_shell_error  # type: ignore[attr-defined]
 
 
 def is_agent_tool(tool: object) -> bool:
@@ -98,7 +111,9 @@ def install(
     patch(AgentRunner, "run_streamed", run_streamed)
     patch(agents.Agent, "get_prompt", building_prompt)
     patch(agents.Agent, "get_system_prompt", building_prompt)
-    patch(run_loop, "get_model", get_model)
+    for getter in _model_getters():
+        module, name = getter.split(":")
+        patch(pkgutil.resolve_name(module), name, get_model)
     patch(tool_execution, _INVOKE, function_tool)
     patch(tool_execution, _CHECK_CALL, check_call)
     patch(tool_execution, _CHECK_RESULT, check_result)

@@ -22,7 +22,7 @@ _BASE: Final = "pydantic_ai.durable_exec:BaseDurabilityCapability"
 FRAMEWORK: Final = Framework(
     package="pydantic-ai-slim",
     oldest="2.68.0",
-    newest="2.85.0",
+    newest="2.86.0",
     extra="pydantic-ai",
     hooks={
         "pydantic_ai:Agent._prepare_run": ("capabilities", "run_id", "deps", "message_history", "output_type"),

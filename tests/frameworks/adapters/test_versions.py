@@ -13,9 +13,10 @@ from packaging.requirements import Requirement
 from cleancut import openai_agents
 from cleancut import pydantic_ai as pydantic_adapter
 from cleancut.adapters.patches import patch
+from cleancut.langgraph.framework import LANGGRAPH
 from participant.state.warn_once import warn_once
 from tests.frameworks.versions import requirement_of
-from tests.support.runner.lowest import at_lower_bound
+from tests.support.runner.lowest import ROOT, at_lower_bound
 
 
 def test_kind_names_a_missing_hook_and_the_tested_versions(monkeypatch):
@@ -44,6 +45,12 @@ def test_an_untested_version_gets_one_warning(caplog, tested, warnings):
 @pytest.mark.parametrize("framework", [openai_agents.FRAMEWORK, pydantic_adapter.FRAMEWORK])
 def test_the_oldest_tested_version_is_the_lower_bound_of_the_extra(framework):
     assert framework.oldest in Requirement(at_lower_bound(requirement_of(framework.extra))).specifier
+
+
+@pytest.mark.parametrize("framework", [LANGGRAPH, openai_agents.FRAMEWORK, pydantic_adapter.FRAMEWORK])
+def test_the_newest_tested_version_is_locked_and_the_extra_allows_it(framework):
+    assert f"\n{framework.package}=={framework.newest} " in (ROOT / "requirements.lock").read_text("utf-8")
+    assert framework.newest in Requirement(requirement_of(framework.extra)).specifier
 
 
 async def test_a_patch_changes_nothing_outside_a_turn():
