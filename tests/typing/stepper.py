@@ -53,6 +53,7 @@ async def right(ctx: Context, anything: Any) -> None:
     assert_type(await ctx.step(refund, "o1", key="o1", timeout=5), bool)
     assert_type(await ctx.step(find, idempotent=True), str | InDoubt | DidNotHappen)
     assert_type(await ctx.step(charge, "o1", cents=5, key="o1"), str)
+    assert_type(await ctx.step(charge, "o1", cents=5, key=("o1", 1)), str)
     assert_type(await ctx.added_step("receipt", charge, "o1", 5, key="o1"), None)
     # An argument of unknown type matches several overloads, so the result's type is unknown too.
     await ctx.step(charge, anything, 5)

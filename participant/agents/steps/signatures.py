@@ -13,6 +13,7 @@ Otherwise no overload takes an argument of a wrong type. The checker then explai
 own parameters.
 
 A `TypeVarTuple` would be shorter, but with it both mypy and pyright reject correct calls.
+Further keywords are `object`. With `Any`, pyright reports a correct call that has a tuple, as in ``key=(a, b)``.
 The result is typed as a coroutine, because checkers report a missing ``await`` for no other awaitable.
 """
 
@@ -212,7 +213,7 @@ class StepMethod(Protocol):
         *,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -223,7 +224,7 @@ class StepMethod(Protocol):
         *,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -235,7 +236,7 @@ class StepMethod(Protocol):
         *,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -248,11 +249,17 @@ class StepMethod(Protocol):
         *more: Any,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
-        self, function: Callable[..., T], /, *, retry: Retry | None = ..., diverged: OnDiverged = ..., **keywords: Any
+        self,
+        function: Callable[..., T],
+        /,
+        *,
+        retry: Retry | None = ...,
+        diverged: OnDiverged = ...,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -263,7 +270,7 @@ class StepMethod(Protocol):
         *,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -275,7 +282,7 @@ class StepMethod(Protocol):
         *,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def __call__(
@@ -288,33 +295,33 @@ class StepMethod(Protocol):
         *more: Any,
         retry: Retry | None = ...,
         diverged: OnDiverged = ...,
-        **keywords: Any,
+        **keywords: object,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
-    def __call__(self, function: _WithToken, /, *arguments: Any, **keywords: Any) -> MissingOrWrongStepArgument: ...
+    def __call__(self, function: _WithToken, /, *arguments: Any, **keywords: object) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, key: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, key: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, resolve: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, resolve: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, idempotent: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, idempotent: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, repeatable: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, repeatable: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, intent: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, intent: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
     @overload
     def __call__(
-        self, function: _Function, /, *arguments: Any, timeout: object, **keywords: Any
+        self, function: _Function, /, *arguments: Any, timeout: object, **keywords: object
     ) -> MissingOrWrongStepArgument: ...
 
 
