@@ -32,8 +32,8 @@ def allow_byte_order_marks() -> None:
     properties.readUTF = _read_string
 
 
-def _read_string(buffer: bytes | bytearray, maxlen: int) -> Any:  # noqa: ANN401 - as paho's: the text, and its size
-    encoded = buffer[: 2 + int.from_bytes(buffer[:2])]
+def _read_string(buffer: bytes | memoryview, maxlen: int) -> Any:  # noqa: ANN401 - as paho's: the text, and its size
+    encoded = bytes(buffer[: 2 + int.from_bytes(buffer[:2])])
     if _BYTE_ORDER_MARK not in encoded:
         return _stock_read_string(encoded, maxlen)
     # Paho's other checks still apply, to a copy in which spaces stand for the marks.
