@@ -2,6 +2,8 @@
 
 A reader must never see half of an object. So each is written as a draft, synced and then renamed. A rename is atomic,
 and unless it is told to overwrite, it fails if the target exists. That decides between racing writers.
+
+The library's errors have no common base class across its versions, so any `Exception` counts as a failed request.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class HdfsStore:
             parts = urlsplit(url)
             self._root = f"{parts.path.rstrip('/')}/{cluster}/"
             self._client: Any = Client(f"hdfs://{parts.netloc}" if parts.netloc else None)
-        except (OSError, RuntimeError, ValueError) as error:
+        except Exception as error:  # noqa: BLE001 - see the module's docstring
             raise ConfigError("store", f"{url}: {error}. Write hdfs://namenode:8020/path") from None
 
     def put(self, key: str, data: bytes) -> PutResult:
@@ -114,15 +116,15 @@ class HdfsStore:
                     file.write(data)
                     self._sync(file)
             self._client.rename(draft, path, overwrite=overwrite)
-        except OSError, RuntimeError:
-            with suppress(OSError, RuntimeError):
+        except Exception:
+            with suppress(Exception):
                 self._client.delete(draft)
             raise
 
     def _sync(self, file: Any) -> None:  # noqa: ANN401 - of the optional library
         try:
             file.hsync()
-        except RuntimeError as error:
+        except Exception as error:
             if "erasure-coded" not in str(error):  # the library has no class or field for it
                 raise
             drafts = self._root + _DRAFTS
@@ -152,7 +154,9 @@ class HdfsStore:
 def _store_errors(operation: str, key: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, RuntimeError) as error:
+    except StoreError:
+        raise
+    except Exception as error:
         if operation == "get" and isinstance(error, FileNotFoundError):
             raise ObjectMissing(operation, key, "no such file") from None
         raise StoreError(operation, key, str(error), definite=operation in {"get", "list"}) from error

@@ -9,6 +9,8 @@ from protocol.errors import StoreError
 from protocol.storage.hdfs import HdfsStore
 
 
+# Up to 0.14 the library raises RuntimeError. In 0.16 its errors derive only from Exception.
+@pytest.mark.parametrize("error", [RuntimeError, Exception])
 @pytest.mark.parametrize(
     ("text", "shown"),
     [
@@ -16,9 +18,9 @@ from protocol.storage.hdfs import HdfsStore
         ("the pipeline has broken", "the pipeline has broken"),
     ],
 )
-def test_only_erasure_coding_is_answered_with_the_command_that_replicates_the_folder(monkeypatch, text, shown):
+def test_only_erasure_coding_is_answered_with_the_command_that_replicates_the_folder(monkeypatch, text, shown, error):
     client = MagicMock()
-    client.create().__enter__().hsync.side_effect = RuntimeError(f'OperationFailed("{text}")')
+    client.create().__enter__().hsync.side_effect = error(f'OperationFailed("{text}")')
     monkeypatch.setattr(hdfs_native, "Client", lambda _: client)
     with pytest.raises(StoreError, match=shown):
         HdfsStore("hdfs://127.0.0.1:8020/epochs", "shop").put("a", b"x")
