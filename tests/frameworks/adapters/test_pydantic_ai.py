@@ -29,7 +29,7 @@ def test_pydantic_ais_suite_for_durable_engines_passes_whole(rig):
     block_until(process.ended, "the suite ends", 110)
     outcomes = process.result()
     assert set(outcomes) == {"passed"}, process.output
-    assert len(outcomes) >= 14, process.output
+    assert len(outcomes) >= 15, process.output
 
 
 @pytest.mark.thorough

@@ -23,6 +23,7 @@ class Engine:
         self.before = await self.cluster.epoch()
         self.ledgers = {}
         effects = self.cluster.effects
+        self.of_earlier_runs = {step.claim_id for step in await effects.entries([State.DONE])}
         end = effects.end
 
         async def end_and_copy(*arguments, **keywords):
@@ -56,6 +57,7 @@ class Engine:
         await self.cluster.idle()
         await self.cluster.advance("10s")  # A request to an unavailable model is retried.
         done, failed = [await self.cluster.effects.entries([state]) for state in (State.DONE, State.FAILED)]
+        done = [step for step in done if step.claim_id not in self.of_earlier_runs]
         # An entry without a name is part of the turn's replay history, not a unit.
         return EngineRun(
             "run", self.output, [step.name for step in done if step.name], failed=[step.name for step in failed]
