@@ -292,16 +292,18 @@ async def test_only_a_timeout_that_the_program_has_set_ends_a_call(options, time
         assert cluster[ANN].has_paid != times_out
 
 
-async def test_a_chat_keeps_the_errors_of_its_tools():
-    bank = Bank(ConnectionError())
+@pytest.mark.parametrize(("errors", "has_paid"), [(1, True), (8, True), (9, False)])
+async def test_a_chat_gets_the_error_of_an_idempotent_step_after_nine_attempts_with_one_token(errors, has_paid):
+    bank = Bank(*(ConnectionError() for _ in range(errors)))
 
     async def pay(ctx):
         ctx.transcript = None  # as an adapter marks its turn
         return await except_exception(ctx, bank)
 
     async with Cluster(hosts=[wallet_for(pay)], raise_errors=True) as cluster:
-        await cluster.call(ANN, Withdraw())
-        assert not cluster[ANN].has_paid
+        await cluster.send(ANN, Withdraw())
+        await cluster.advance(60)
+        assert (cluster[ANN].has_paid, len(bank.paid), bank.errors) == (has_paid, 1, [])
 
 
 async def test_a_cancelled_turn_repeats_the_step_of_its_cleanup():
