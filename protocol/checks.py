@@ -414,8 +414,9 @@ OMITTED_EFFECT: Final = Check(
 UNDONE_CALLS: Final = Check(
     "undone-calls",
     Action.FAILS_TURN,
-    finds="A rollback has undone the calls of [a step that raised](long-turns.md#steps-inside-a-step).",
-    remedy="Check those agents, and retry. Let the step return its failure, so that its calls are repeated.",
+    finds="A rollback has undone [the calls of a step](long-turns.md#steps-inside-a-step) that raised, or they now end "
+    "differently.",
+    remedy="Correct those agents, and retry. Let a step return its failure, so that its calls are repeated.",
 )
 
 # Failed turns: commits

@@ -44,7 +44,12 @@ def applies_to(turn: Turn) -> bool:
     has_own_rules = turn.envelope.type.startswith((RESERVED_PREFIX, UNDO_PREFIX))
     if has_own_rules or context.is_workflow or context.is_conversation:
         return False
-    return not (why_left_out(turn.envelope) or is_cancelled_by_undo(turn))
+    return not is_taken_back(turn)
+
+
+def is_taken_back(turn: Turn) -> bool:
+    """Whether a restore has left this turn's input out, or an undo has cancelled it."""
+    return bool(why_left_out(turn.envelope)) or is_cancelled_by_undo(turn)
 
 
 def is_cancelled_by_undo(turn: Turn) -> bool:

@@ -9,8 +9,9 @@ from participant.agents.endings import dropped_turns
 from participant.runtime.execution.calls import calls
 from participant.runtime.execution.replay.cancellation import RunCancelling
 from participant.runtime.execution.scheduling import cancelling
-from participant.runtime.execution.steps import attempts
+from participant.runtime.execution.steps import attempts, dispatch
 from participant.runtime.execution.workflows.compensations import Compensations
+from simulations.mutants import setups
 from simulations.mutants.registry import mutant
 
 if TYPE_CHECKING:
@@ -67,3 +68,15 @@ def _refund_given_up(patcher: Patcher) -> None:
         pass
 
     patcher.method(Compensations, "refuse_lost", lambda _: refuse_nothing)
+
+
+@mutant(
+    "repeated-call-cancelled",
+    caught_by="I180",
+    blind=False,
+    workload="totals",
+    faults=setups.repeated("restore", range(700, 4000, 400)),
+)
+def _repeated_call_cancelled(patcher: Patcher) -> None:
+    """After a rollback, a cancellation reaches the call of a finished step, whose result the handler books."""
+    patcher.method(dispatch, "is_taken_back", lambda _: lambda turn: True)

@@ -18,6 +18,7 @@ from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.messaging.messages import MessageRegistry
 from participant.clients.totals import total_document
 from participant.rules.cut import CutSeries, Reads
+from participant.runtime.execution.steps.settlement import DidNotHappen, Happened
 from protocol import checks
 from protocol.epochs.stored import read_outline
 from protocol.errors import SnapshotError
@@ -49,6 +50,7 @@ _ACCOUNTS: Final = 5
 _POLL_SECONDS: Final = 0.25
 _FINISH_SECONDS: Final = 60
 _ALLOWED_DOUBTS: Final = ("ctx.commit() for UncertainOrder", "its call AbandonedDeposit is a dead letter")
+_STEP_IN_DOUBT: Final = "started deposit"
 _PARTS: Final = ("on_the_way", "in_open_turns", "in_dead_letters", "not_counted", "doubts")
 
 
@@ -70,6 +72,8 @@ class Totals(WorkloadWithoutTotal):
         shapes: tuple[str, ...] = (*programs.OF_ACCOUNTS, *programs.OF_WORKFLOWS, *programs.OF_USERS)
         if random.chance(1, 4):
             shapes += programs.UNCERTAIN * 3
+        if stream(self.options.seed, "totals steps").chance(1, 6):
+            shapes = ("call-in-step",)  # among other shapes, it would seldom meet both a rollback and a cancellation
         self._inputs: dict[str, tuple[str, object]] = {}
         """Token -> the target and the message of an input that nobody has acknowledged yet."""
         for number in range(_ORDERS):
@@ -128,8 +132,10 @@ class Totals(WorkloadWithoutTotal):
                 if self._failures and process.member and self._random.chance(1, 4):
                     self._repaired |= self._failures
                     await process.participant.retry_dead_letters(timeout=1)
-                for agent in process.participant.stopped if process.member else ():
+                for agent, reason in process.participant.stopped.items() if process.member else ():
                     self._repaired.add(f"{agent} has stopped")
+                    if _STEP_IN_DOUBT in reason:
+                        await _settle_deposit(process, agent, reason)
                     await process.participant.resume_agent(agent, timeout=1)
             await asyncio.sleep(_POLL_SECONDS)
 
@@ -205,6 +211,14 @@ class Totals(WorkloadWithoutTotal):
         self._unsettled = "no epoch has committed"
         if not world.run(world.now + _FINISH_SECONDS * SECOND, until=lambda: not self._unsettled):
             raise LivenessViolation(INVARIANT, self._unsettled)
+
+
+async def _settle_deposit(process: ParticipantProcess, agent: str, reason: str) -> None:
+    """Settle the step of a cancelled order that a crash has left without an outcome. The step only makes a call."""
+    outcome = Happened(None) if "finished a call" in reason else DidNotHappen()
+    for entry in await process.participant.effects():
+        if entry.agent == agent:
+            await process.settle(entry.token, outcome)
 
 
 def _inputs_for(shape: str, name: str, random: Prng) -> dict[str, tuple[str, object]]:

@@ -10,6 +10,7 @@ from tests.support.waiting import block_until
 pytestmark = pytest.mark.timeout(300)
 
 PROGRAM = str(Path(__file__).parents[1] / "programs/ticket_program.py")
+CLERK = str(Path(__file__).parents[1] / "programs/clerk_program.py")
 
 
 def heard(program):
@@ -52,3 +53,14 @@ def test_the_seats_of_a_left_out_booking_are_sold_only_after_an_operator_has_acc
     cleancut("turns accept --all --cause undone --yes")
     assert heard(shop) == "booked"
     assert lines("charges") == ["bob:8", "eve:4"]
+
+
+def test_a_finished_step_is_not_booked_if_its_repeated_call_is_rejected(start, cleancut):
+    clerk = start("shop", program=CLERK)
+    assert heard(clerk) == "ready"
+    cleancut("epoch trigger --name before")
+    assert book(clerk, "8") == "8 8"
+    Path("closed").touch()
+    cleancut("epoch restore before --yes")
+    block_until(lambda: "undone-calls" in str(cleancut("dead-letters list")))
+    assert book(clerk, "0") == "0 0"

@@ -44,7 +44,7 @@ from participant.runtime.execution.calls.deadlock_detector import DeadlockDetect
 from participant.runtime.execution.calls.outgoing_call import OutgoingCall
 from participant.runtime.execution.calls.replacements import ReplacementGuard
 from participant.runtime.execution.replay.run import HandlerRun, run_of
-from participant.runtime.execution.sagas.repeated_calls import as_repeated, is_repeated, stop_without_reply
+from participant.runtime.execution.sagas.repeated_calls import as_repeated, has_saga, is_repeated, stop_without_reply
 from protocol.calls import (
     AWAIT_END,
     CALL,
@@ -134,6 +134,7 @@ class CallRequests:
             await run.cancelling.hold(operation)
             note = decode_note(caller.entry(request.type, request.id).result)
         run.last_request_id = request.id
+        run.calls_without_reply += 1
         # Errors of undo requests are not replayed: after a rollback the callee may be able to undo after all.
         recorded = None if request.type == MOVE_TYPE else run.records.error_of(operation)
         _raise_if_error_holds(operation, recorded, note)
@@ -204,7 +205,7 @@ class CallRequests:
     async def _repeat_open_call(
         self, caller: CallingTurn, context: Context, operation: Operation, call: OutgoingCall
     ) -> CallNote:
-        """Get a reply that a saga needs again. Its request is from before the rollback."""
+        """Get a reply that a saga or a finished step needs again. Its request is from before the rollback."""
         request = operation.request
         assert request is not None, "it is a call"
         operation.is_repeated = call.is_repeated = True
@@ -224,9 +225,10 @@ class CallRequests:
             await self._wait(caller, self._begin_wait(caller, request, note), None)
             note = decode_note(caller.entry(request.type, request.id).result)
         if note.answer is not None and _lacks_reply(note):
-            if note.answer.cleaned_up:
+            if not note.answer.cleaned_up:
+                self.send(caller, call, context.within, as_repeated(request), read=False)
+            elif has_saga(run_of(context)):
                 raise stop_without_reply(run_of(context), request.target)
-            self.send(caller, call, context.within, as_repeated(request), read=False)
         return decode_note(caller.entry(request.type, request.id).result)
 
     async def _match_earlier_runs(
@@ -375,6 +377,7 @@ class CallRequests:
             raise _error_for_handler(caller, request, note)
         if answer.read:
             run.history.record_read(_read_key(request), encode(answer))
+        run.calls_without_reply -= 1
         run.record_reply((CALL, "", 0, request.id), reply)
         module = type(caller.host.agent).__module__
         try:

@@ -134,6 +134,8 @@ class HandlerRun(RunState):
         """In a workflow's run: its errors, timeouts and children."""
         self.last_request_id = b""
         """The id of the latest request to another agent, including requests sent inside steps."""
+        self.calls_without_reply = 0
+        """Counts the requests that are open or have ended without a reply, and the steps that have such a request."""
 
     @property
     def top(self) -> HandlerRun:

@@ -4,7 +4,8 @@ A saga books a car, asks the budget, and books a flight. A rollback undoes the b
 cancellation now stopped the repeated request, the replay would never come to the flight, and could not compensate it.
 
 So a request that an earlier run has seen answered is *repeated*: no cancellation reaches it or the calls of its callee,
-and the handler's own cancellation waits for its reply. This holds for all calls of a turn that has a saga.
+and the handler's own cancellation waits for its reply. This holds for all calls of a turn that has a saga, and for
+those of a finished step (`participant.runtime.execution.steps.undone_calls`).
 
 The restored epoch may have the request in flight. If its callee were cancelled now, it would undo its own actions, and
 the caller would undo them again. So the requests of an action carry the header `SAGA_CALL`, and after a rollback only
@@ -48,17 +49,20 @@ def as_repeated(request: Envelope) -> Envelope:
     return msgspec.structs.replace(request, headers=tuple((dict(request.headers) | {SAGA_CALL: ""}).items()))
 
 
+def has_saga(run: HandlerRun) -> bool:
+    """Whether this run of the turn has a saga, or an earlier one had one after a reply."""
+    return run.top.sagas is not None or run.top.history.has_saga_after_reply
+
+
 def is_repeated(run: HandlerRun, operation: Operation) -> bool:
-    """Whether a request whose reply the journal lacks has been answered before, in a turn with a saga."""
-    top = run.top
-    if top.sagas is None and not top.history.has_saga_after_reply:
-        return False
-    if run.records.was_answered(operation):
+    """Whether a saga or a finished step depends on a reply that the journal lacks."""
+    is_for_saga = has_saga(run)
+    if is_for_saga and run.records.was_answered(operation):
         return True
     # A step writes no page after its last call. If it has finished, that call was answered.
     while (step := run.step) is not None:
         run = run.outer
-        if step.position in run.records.earlier.ranks:
+        if step.repeats_calls or (is_for_saga and step.position in run.records.earlier.ranks):
             return True
     return False
 

@@ -17,6 +17,7 @@ import msgspec
 
 from participant.agents.calls.errors import Rejected
 from participant.agents.context import Context
+from participant.agents.endings.dropped_turns import is_taken_back
 from participant.agents.hosting.host import AgentHost
 from participant.agents.hosting.running import refuse_lost_change
 from participant.agents.replay import variation
@@ -82,9 +83,9 @@ from participant.runtime.execution.replay.patches import was_asked_without_patch
 from participant.runtime.execution.replay.run import HandlerRun, run_of
 from participant.runtime.execution.steps.enum_results import refuse_lost_enum
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
-from participant.runtime.execution.steps.inner import misses_calls
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
+from participant.runtime.execution.steps.undone_calls import misses_calls, refuse_other_ending
 from participant.runtime.execution.steps.unsettled_chats import refuse_if_unsettled
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
@@ -889,8 +890,10 @@ class Dispatcher:
             call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
         if not (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
             return False
-        if outcome.reason and misses_calls(state.context, outcome, taken_over=state.token != call.position_id):
-            return True  # a rollback has undone its agent calls
+        if outcome.reason and misses_calls(run, outcome, taken_over=state.token != call.position_id):
+            turn = state.host.turn
+            call.repeats_calls = not (call.reruns_if_outdated or turn is None or is_taken_back(turn))
+            return True
         if run.cancelling.is_cancelled_in(state.operation):
             return True  # its nested steps are replayed up to the cancellation
         has_new_arguments = call.reruns_if_outdated and outcome.intent != call.intent
@@ -900,7 +903,15 @@ class Dispatcher:
         """Rerun a finished step for the calls inside it. Return its recorded outcome, with that run counted."""
         if call.restore_arguments is not None:
             call.arguments, call.keywords = call.restore_arguments(outcome.action_arguments)
-        await _in_own_task(self._caller.call_again(state.context, call, state.token))
+        context = state.context
+        try:
+            ending = await _in_own_task(self._caller.run_again(context, call, state.token))
+        except Parking:
+            raise
+        except Exception as error:  # noqa: BLE001 - the user's code
+            ending = error
+        if call.repeats_calls:
+            refuse_other_ending(state.run, call, outcome, ending)
         course = outcome.course
         if course is None:
             return outcome

@@ -1,15 +1,11 @@
-"""Manages the context in which a step's function runs nested steps. `participant.agents.steps.nested` has the rules.
-
-A rollback undoes the work of a called agent, but not the recorded outcome of the step that called it. So that outcome
-names the step's last call. If the turn's journal lacks this call, the function runs again to repeat its calls.
-"""
+"""Manages the context in which a step's function runs nested steps. `participant.agents.steps.nested` has the rules."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING, Any, Self
 
-from participant.agents.replay.earlier import LAST_CALL, read_earlier
+from participant.agents.replay.earlier import read_earlier
 from participant.agents.replay.ends import parking_of
 from participant.agents.steps.interrupted import claim_permits_resuming, is_resumable, undecided_inside
 from participant.agents.steps.nested import InnerContext
@@ -20,8 +16,7 @@ from participant.effects.entries import Kind, State, step_around
 from participant.runtime.execution.replay.run import is_busy, run_of
 from participant.runtime.execution.replay.script_ends import is_held_at_end
 from participant.runtime.execution.steps.skipped_questions import note_skipped_inside
-from protocol.calls import CALL
-from protocol.epochs.journal import note_in
+from participant.runtime.execution.steps.undone_calls import note_on_calls
 
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -31,7 +26,6 @@ if TYPE_CHECKING:
     from participant.effects.entries import Entry
     from participant.runtime.execution.steps.ledger_client import LedgerClient
     from participant.runtime.execution.steps.step_slots import StepSlots
-    from protocol.epochs.journal import FinishedStep
 
 
 class InnerSteps:
@@ -110,7 +104,7 @@ class InnerSteps:
         run = run_of(self.context)
         turn_id = self._call.turn_id
         journal = self.context.host.journals.get(turn_id, {})
-        note = f"{LAST_CALL}{run.last_request_id.hex()}" if run.last_request_id else ""
+        note = note_on_calls(run)
         if not run.records.exist:
             # All its steps are of this run. A search of the journal would make a loop over such steps quadratic.
             asked = () if self.context.calls is None else self.context.calls.asked  # it may only have drawn an id
@@ -162,6 +156,8 @@ class InnerSteps:
         context.end()
         if not self.used or context.run not in run_of(outer).step_runs:
             return
+        if self._call.repeats_calls:
+            self._call.note_on_calls = note_on_calls(run_of(context))
         run_of(context.top).nested.step_ended(context.within)
         if self._running.get(self._token) is self:
             del self._running[self._token]
@@ -210,17 +206,6 @@ def _replays_error(context: Context, entry: Entry) -> bool:
         run.records.history_digest,
     )
     return (entry.kind.value, entry.name, entry.ordinal, entry.key) in history.errors
-
-
-def misses_calls(context: Context, finished: FinishedStep, *, taken_over: bool) -> bool:
-    """Whether a rollback undid a finished step's agent calls. `taken_over` means a rolled-back turn ran the step."""
-    if not finished.notes.startswith(LAST_CALL):
-        return False
-    last = run_of(context).last_request_id = bytes.fromhex(note_in(finished.notes, LAST_CALL))
-    journal = context.host.journals.get(context.turn_id, {})
-    if finished.position in journal or not (taken_over or finished.message_id == context.turn_id):
-        return False
-    return not any(kind == CALL and key == last for kind, _, _, key in reversed(journal))
 
 
 def only_waits(context: Context) -> bool:
