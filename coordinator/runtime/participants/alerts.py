@@ -289,7 +289,8 @@ _TEXTS: Final = {
         "step in doubt that no turn waits for",
         "steps in doubt that no turn waits for",
         "check whether it took effect, and record that with `cleancut steps settle {name}`; "
-        "`cleancut steps list --in-doubt` shows all. Declare a step that only reads as `repeatable=True`",
+        "`cleancut steps list --in-doubt` shows all. Declare a step that only reads as `repeatable=True`, "
+        'and such a tool as "repeat" in `cut_off=`',
     ),
     UNDONE_EFFECTS: AlertText(
         "side effect is missing from its agent's state",

@@ -83,5 +83,5 @@ def refusal(call: StepCall, obstacle: Entry) -> Unsettled:
     return Unsettled(
         f"`{plain_name(call.name)}` was not started, because an earlier request is unsettled: "
         f"{shown_call(obstacle.name, obstacle.shown)} may or may not have happened. Do not try another way. "
-        f"An operator must check that, and run `cleancut steps settle {obstacle.token}`"
+        f"An operator must check that, run `cleancut steps settle {obstacle.token}`, and book the outcome by hand"
     )

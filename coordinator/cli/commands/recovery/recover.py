@@ -436,7 +436,7 @@ def _print_result(session: Session, recovered: Recovered, index: Index | None, b
             f"{gap.why}. So steps that are not known {fate}, including those of new input. "
             "A step without key= is found only in the turn of the same message, "
             "so send that time's input in its old order. "
-            f"When you have checked that time: `cleancut steps close-gap {gap.name}`"
+            f"When you have checked that time, and the restored work has ended: `cleancut steps close-gap {gap.name}`"
         )
     savepoints = {name: savepoint.epoch for name, savepoint in sorted(state.savepoints.items())}
     if session.as_json:
