@@ -33,6 +33,7 @@ def _in_an_open_folder(monkeypatch):
 
 
 @pytest.mark.thorough(but=["call-http"])
+@pytest.mark.timeout(900)  # some start dozens of processes, beside other tests
 @pytest.mark.parametrize("name", NAMES)
 async def test_each_benchmark_runs_at_tiny_size_and_returns_rows_with_samples(name, request):
     if name in {"batch", "batch-chat", "call-postgres", "features", "one-url", "operations", "workflow"}:
