@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 
 import msgspec
 
+from participant import DidNotHappen
 from participant.agents.failures.policies import DeadLettered, Stopped
 from participant.agents.messaging.messages import MessageRegistry
 from participant.clients.totals import total_document
 from participant.rules.cut import CutSeries, Reads
-from participant.runtime.execution.steps.settlement import DidNotHappen, Happened
+from participant.runtime.execution.steps.settlement import Happened
 from protocol import checks
 from protocol.epochs.stored import read_outline
 from protocol.errors import SnapshotError

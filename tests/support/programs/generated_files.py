@@ -109,6 +109,7 @@ def coder(pattern: str):
             if task.end == "fails" and world.calls[task.word] == 1:
                 raise OSError(task.word)
             if task.end == "rejects":
+                ctx.write_off()  # its steps have only changed files, which the rejection reverts
                 raise Rejected(task.word)
 
         async def act(self, ctx, act, path, word):
