@@ -28,6 +28,8 @@ def test_generated_handlers_of_every_form_replay_deterministically_in_every_kind
     worlds = set()
     for seed in range(40):
         what = generate_replay(seed)
+        if seed % 2:
+            what.options.scripts = "none"  # only then does the workload change its code
         outcome = run(what)
         assert outcome.ok, f"seed {seed}: {outcome.text}"
         reached.update(outcome.probes)
