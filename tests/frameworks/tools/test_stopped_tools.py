@@ -242,7 +242,7 @@ async def test_a_tool_that_has_paid_books_it_after_a_restart(rig, world, framewo
         ("repeat", "turn", "", "book", 1, False),
         ("repeat", "epoch", "paying", "book", 1, False),
         ("repeat", "epoch", "stopped", "end", 1, False),
-        (None, "turn", "", "book", "either", True),  # the restarted booking races with the chat's cancellation
+        (None, "turn", "", "book", 1, True),
         (None, "epoch", "stopped", "book", 0, True),
         (None, "epoch", "paying", "end", 1, False),
     ],
@@ -252,8 +252,7 @@ def test_after_a_kill_a_stopped_tool_books_its_payment_or_is_in_doubt(
 ):
     programs = "tests.frameworks.programs.team_programs:tests.frameworks.programs.stopped_tool_programs"
     rig.kill_at(killed_at, f"{programs}:stop_refund", framework, cut_off, durability, last_epoch)
-    outcomes = [[count, is_in_doubt] for count in ((0, 1) if booked == "either" else (booked,))]
-    assert rig.run(f"{programs}:continue_chat", framework, cut_off, durability) in outcomes
+    assert rig.run(f"{programs}:continue_chat", framework, cut_off, durability) == [booked, is_in_doubt]
     assert rig.tool_calls()["pay"] == 1
 
 
