@@ -85,7 +85,7 @@ from participant.runtime.execution.steps.enum_results import refuse_lost_enum
 from participant.runtime.execution.steps.gate import StepGate, StepSuspended
 from participant.runtime.execution.steps.parking_delay import is_settled_meanwhile
 from participant.runtime.execution.steps.running import RunningStep
-from participant.runtime.execution.steps.undone_calls import misses_calls, refuse_other_ending
+from participant.runtime.execution.steps.undone_calls import check_ending, misses_calls
 from participant.runtime.execution.steps.unsettled_chats import refuse_if_unsettled
 from protocol.control.gaps import NO_GAPS
 from protocol.epochs.course import IN_DOUBT, RAN, Course, without_course
@@ -890,7 +890,9 @@ class Dispatcher:
             call.reruns_if_outdated |= differs_only_in_bound_values(call, outcome.intent, outcome.identity)
         if not (outcome.reason or call.reruns_if_outdated or run.cancelling.event):
             return False
-        if outcome.reason and misses_calls(run, outcome, taken_over=state.token != call.position_id):
+        known = {} if state.facts is None else state.facts.entries
+        entry = known.get(state.token) if state.claimed is None else state.claimed.entry
+        if outcome.reason and misses_calls(run, outcome, entry, taken_over=state.token != call.position_id):
             turn = state.host.turn
             call.repeats_calls = not (call.reruns_if_outdated or turn is None or is_taken_back(turn))
             return True
@@ -910,8 +912,7 @@ class Dispatcher:
             raise
         except Exception as error:  # noqa: BLE001 - the user's code
             ending = error
-        if call.repeats_calls:
-            refuse_other_ending(state.run, call, outcome, ending)
+        check_ending(state.run, call, outcome, ending)
         course = outcome.course
         if course is None:
             return outcome

@@ -97,6 +97,13 @@ class InnerSteps:
         finally:
             self._end()
 
+    async def persist_call_errors(self) -> None:
+        """Keep a caught timeout ahead of the step's result, so that a repetition of its calls takes the same branch."""
+        run = run_of(self.context)
+        if run.calls_without_reply and not self.context.closed:
+            run.history.due = True
+            await run.store.persist(durable=False)
+
     def notes(self, usage: dict[str, Any]) -> str:
         """Return the notes to store with the step's result: its last agent call and its model usage."""
         if not self.used:

@@ -9,6 +9,7 @@ import pytest
 
 from cleancut import Agent, Rejected, Retry, current, handler, value
 from cleancut.testing import Cluster
+from participant.runtime.execution.steps import dispatch, inner
 
 
 class Transfer(msgspec.Struct):
@@ -57,6 +58,18 @@ async def deposit_or_say_no(cents: int) -> bool:
         return await deposit(cents)
     except Rejected:
         return False
+
+
+async def deposit_in_a_hurry(cents: int) -> str:
+    try:
+        await current().call("account/payee", Deposit(cents), timeout=2)
+    except TimeoutError:
+        return "on its way"
+    return "arrived"
+
+
+async def nested_deposit_in_a_hurry(cents: int) -> str:
+    return await current().step(deposit_in_a_hurry, cents, idempotent=True)
 
 
 async def deposit_with_own_number(cents: int) -> int:
@@ -137,3 +150,55 @@ async def test_other_replies_pass_if_the_result_is_the_same(transferred):
         await cluster.restore(epoch)
         await cluster.advance(10)
         assert balances(cluster) == (70, 130)
+
+
+@pytest.mark.parametrize("step", [deposit_in_a_hurry, nested_deposit_in_a_hurry])
+async def test_a_call_that_had_timed_out_is_repeated_and_stops_nothing(transferred, step):
+    async with transferred(step) as (cluster, epoch):
+        await cluster.restore(epoch)
+        await cluster.advance(60)
+        assert balances(cluster) == (70, 130)
+
+
+@pytest.fixture
+def without_checksums(monkeypatch):
+    """Record steps as 0.8.0 does, with only the note on their last call."""
+    note_on_calls = inner.note_on_calls
+    monkeypatch.setattr(inner, "note_on_calls", lambda run: note_on_calls(run).partition("\n")[0])
+
+
+@pytest.mark.usefixtures("without_checksums")
+@pytest.mark.parametrize("rejects", [False, True])
+async def test_a_record_without_a_checksum_stands_only_if_the_result_is_the_same(transferred, rejects):
+    async with transferred(deposit_or_say_no) as (cluster, epoch):
+        bank.rejects = rejects
+        await cluster.restore(epoch)
+        await cluster.advance(60)
+        assert balances(cluster) == ((100, 100) if rejects else (70, 130))
+        assert ["undone-calls" in letter.reason for letter in cluster.dead_letters] == [True] * rejects
+
+
+async def test_a_message_behind_the_failed_turn_makes_no_money(transferred):
+    async with transferred(deposit_or_say_no) as (cluster, epoch):
+        bank.rejects = True
+        await cluster.restore(epoch)
+        await cluster.advance(60)
+        bank.rejects = False
+        await cluster.send("account/payer", Transfer(5))
+        await cluster.advance(60)
+        assert balances(cluster) == (95, 105)
+
+        await cluster.send("account/payee", Deposit(30))
+        await cluster.participants["p1"].retry_dead_letters()
+        await cluster.advance(60)
+        assert balances(cluster) == (65, 135)
+
+
+async def test_an_error_in_the_replay_of_a_turn_that_is_taken_back_is_logged(transferred, monkeypatch, caplog):
+    monkeypatch.setattr(dispatch, "is_taken_back", lambda turn: True)
+    async with transferred(deposit) as (cluster, epoch):
+        bank.rejects = True
+        await cluster.restore(epoch)
+        await cluster.advance(60)
+        assert not cluster.dead_letters
+    assert "step deposit failed in its replay, so some of its calls may be missing" in caplog.text
