@@ -13,11 +13,17 @@ from tests.stores import crashes
 ANN = "desk/ann"
 PAID = asyncio.Event()
 STOPPED = asyncio.Event()
+BOOKS_ARE_OPEN = asyncio.Event()
 
 
 @dataclass
 class Add:
     refunds: int
+
+
+async def book() -> None:
+    await BOOKS_ARE_OPEN.wait()
+    await act("book")
 
 
 class Books(Agent, kind="books"):
@@ -26,7 +32,7 @@ class Books(Agent, kind="books"):
     @handler
     async def on_add(self, ctx: Context, add: Add) -> int:
         if add.refunds:
-            await ctx.step(act, "book", repeatable=True)
+            await ctx.step(book, repeatable=True)
         self.refunds += add.refunds
         return self.refunds
 
@@ -52,6 +58,7 @@ def host_of(folder, framework, cut_off, durability):
 
 async def stop_refund(folder, framework, cut_off, durability, last_epoch):
     """`last_epoch` says how far a rollback goes back: to "paying", or to "stopped"."""
+    BOOKS_ARE_OPEN.set()
     async with host_of(folder, framework, cut_off, durability) as host:
         await crashes.cleancut(folder, "policy", "set", "--kind", "manual", "--pause", "0")
         call = asyncio.create_task(host.call(ANN, "DO refund()", timeout=None))
@@ -67,11 +74,14 @@ async def stop_refund(folder, framework, cut_off, durability, last_epoch):
         await act("end")
 
 
-async def continue_chat(folder, framework, cut_off, durability):
+async def continue_chat(folder, framework, cut_off, durability, are_books_slow):
     """Ask again if a step is in doubt. Return the booked refunds, and whether one is."""
     STOPPED.set()
+    if not are_books_slow:
+        BOOKS_ARE_OPEN.set()
     async with host_of(folder, framework, cut_off, durability) as host:
         await host.call(ANN, "thanks")
+        BOOKS_ARE_OPEN.set()
         is_in_doubt = bool((await crashes.cleancut(folder, "steps", "list", "--in-doubt"))["effects"])
         if is_in_doubt:
             await host.call(ANN, "DO refund()")

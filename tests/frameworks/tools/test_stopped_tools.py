@@ -242,7 +242,7 @@ async def test_a_tool_that_has_paid_books_it_after_a_restart(rig, world, framewo
         ("repeat", "turn", "", "book", 1, False),
         ("repeat", "epoch", "paying", "book", 1, False),
         ("repeat", "epoch", "stopped", "end", 1, False),
-        (None, "turn", "", "book", 1, True),
+        (None, "turn", "", "book", 0, True),
         (None, "epoch", "stopped", "book", 0, True),
         (None, "epoch", "paying", "end", 1, False),
     ],
@@ -252,7 +252,9 @@ def test_after_a_kill_a_stopped_tool_books_its_payment_or_is_in_doubt(
 ):
     programs = "tests.frameworks.programs.team_programs:tests.frameworks.programs.stopped_tool_programs"
     rig.kill_at(killed_at, f"{programs}:stop_refund", framework, cut_off, durability, last_epoch)
-    assert rig.run(f"{programs}:continue_chat", framework, cut_off, durability) == [booked, is_in_doubt]
+    # Nothing waits for the call of a tool that is in doubt, so quick books would race with its cancellation.
+    ending = rig.run(f"{programs}:continue_chat", framework, cut_off, durability, is_in_doubt)
+    assert ending == [booked, is_in_doubt]
     assert rig.tool_calls()["pay"] == 1
 
 
