@@ -150,7 +150,12 @@ def accepted_turn_held(patcher: Patcher) -> None:
 @mutant("ended-turn-stays", caught_by="I100 I102 I103", **_runs_of("exact", exits=True))
 def ended_turn_stays(patcher: Patcher) -> None:
     """An ended turn keeps its message."""
+
+    async def log_nothing(*_arguments: object) -> None:
+        """The logged decision would end the turn too."""
+
     _returning(patcher, BlockedTurns, "_end")
+    patcher.method(BlockedTurns, "_log_end", lambda _: log_nothing)
 
 
 @mutant("preview-without-effects", caught_by="I100 I102 I103", **_runs_of("exact", exits=True))
