@@ -152,8 +152,8 @@ class Signals:
     def _forked(self) -> None:
         if self._loop is not None:
             # `sys.exit` in a forked child unwinds into `asyncio.run`. That would run and close the loop, whose selector
-            # is shared with the parent.
-            for name in ("run_forever", "run_until_complete", "close"):
+            # is shared with the parent. From a task it arrives as an error, after which the loop would just continue.
+            for name in ("run_forever", "run_until_complete", "close", "call_exception_handler"):
                 with suppress(AttributeError):  # a loop that is written in C takes no attributes
                     setattr(self._loop, name, _end_child)
             self._reset()
@@ -169,6 +169,8 @@ class Signals:
 
 def _end_child(*_: object) -> None:
     error = sys.exception()
+    if isinstance(error, RuntimeError):  # asyncio raises this when a task ends outside the running loop
+        error = error.__context__
     code = (error.code or 0) if isinstance(error, SystemExit) else 1
     try:
         sys.stdout.flush()
