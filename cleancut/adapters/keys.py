@@ -21,6 +21,8 @@ _KEY_PATTERN: Final = re.compile(
     r"|(?<=Illegal header value b['\"])[^'\"]+"
 )
 """Matches complete keys, keys that a server masked with asterisks, and keys with a newline, which h11 quotes."""
+_ABOUT_A_KEY: Final = re.compile(r"(?i)api[ _-]?key.*")
+_LONG_WORD: Final = re.compile(r"[A-Za-z0-9_-]{20,}")
 _KEY_CHARS_MIN: Final = 12
 """A shorter value is a placeholder such as "none", and redacting it would damage ordinary text."""
 _ERRORS_MAX: Final = 64
@@ -66,7 +68,16 @@ def hide_keys(error: BaseException, known: Iterable[str] = ()) -> None:
                 keys |= keys_of(attrgetter(name)(chained))
     for chained in reversed(errors):
         with suppress(Exception):  # an error class may run arbitrary code
-            _hide(chained, lambda text: without_keys(text, keys))
+            _hide(chained, lambda text: _without_quoted_keys(without_keys(text, keys)))
+
+
+def _without_quoted_keys(text: str) -> str:
+    """Redact long random words that follow "API key". OpenAI's client removes the key from its error's request."""
+
+    def hide_if_random(word: re.Match[str]) -> str:
+        return HIDDEN if any(map(str.isdigit, word[0])) and not word[0].startswith("req_") else word[0]
+
+    return _ABOUT_A_KEY.sub(lambda line: _LONG_WORD.sub(hide_if_random, line[0]), text)
 
 
 def _hide(error: BaseException, clean: Callable[[str], str]) -> None:

@@ -7,7 +7,7 @@ import zlib
 
 import pytest
 
-from cleancut.adapters.keys import without_keys
+from cleancut.adapters.keys import hide_keys, without_keys
 from cleancut.adapters.recording.answers import read
 from cleancut.adapters.recording.requests import looks_like_model_request
 from participant.testing.model_formats import FORMATS, Answer
@@ -148,3 +148,19 @@ def test_model_requests_are_recognized(path, body, looks):
 )
 def test_api_keys_are_redacted(text, shown):
     assert without_keys(text, set()) == shown
+
+
+@pytest.mark.parametrize(
+    ("text", "shown"),
+    [
+        ("Incorrect API key provided: 0a1b2c3d4e5f60718293a4b5.", "Incorrect API key provided: [hidden]."),
+        ("Received api_key = gsk_0a1b2c3d4e5f60718293a4b5", "Received api_key = [hidden]"),
+        ("Invalid API key (request req_0a1b2c3d4e5f60718293a4b5)", None),
+        ("This API key lacks organization_level_permissions", None),
+        ("The file 0a1b2c3d4e5f60718293a4b5 is not visible to this API key", None),
+    ],
+)
+def test_an_unknown_key_that_an_error_quotes_is_redacted(text, shown):
+    error = RuntimeError(text)
+    hide_keys(error)
+    assert str(error) == (shown or text)
