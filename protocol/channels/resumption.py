@@ -53,7 +53,10 @@ def describe_unfit(participant: str, unfit: UnfitLog) -> str:
     """Say why a process gets no session, and what its operator can do."""
     if unfit.lacks_epoch:
         cause = f"the log of {participant} builds on an epoch that is damaged: {unfit.why}"
-        remedy = "Repair that with `cleancut store copy --repair`, and start again"
+        remedy = (
+            "Repair that with `cleancut store copy --repair`, and start again. "
+            "If the store is lost, run `cleancut recover --from BACKUP`"
+        )
     else:
         cause = f"the log of {participant} has turns that this code cannot resume from: {unfit.why}"
         remedy = "Start compatible code, or start the code that wrote the log and shut it down gracefully"
