@@ -51,7 +51,7 @@ OF_WORK = {
     "message-type": (1, "desk/a: a timer would become a dead letter", "$.text"),
     "message-field": (1, "looks like a rename"),
     "step": (1, f"desk/a and 1 more: {HELD} charge (Order(name='book'), 1)", "asks for step bill", "name='charge'"),
-    "arguments": (1, f"desk/b: {HELD} charge", "gives it other values"),
+    "arguments": (1, f"desk/a and 1 more: {HELD} charge", "gives it other values"),
     "last-step": (1, f"desk/b: {HELD} ship", "gives it other values"),
     "no-step": (1, f"desk/a: {HELD} charge", "goes on to ctx.ask without it"),
     "returns,no-step": (1, f"desk/a and 1 more: {HELD} charge", "asks for ctx.sleep"),
