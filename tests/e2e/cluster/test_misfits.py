@@ -76,7 +76,7 @@ def test_misfits_are_named_and_the_other_workers_keep_answering(cluster, brokers
 
 
 @pytest.mark.thorough
-def test_a_crashed_worker_that_returns_on_another_broker_is_replaced(cluster, brokers):
+def test_a_crashed_worker_that_returns_on_another_broker_is_named_and_loses_nothing(cluster, brokers):
     cluster.start_worker("w2", transport=brokers[0])
     cluster.wait_for_hosts("w1.prod", "w2")
     assert cluster.order() == {2}
@@ -85,8 +85,11 @@ def test_a_crashed_worker_that_returns_on_another_broker_is_replaced(cluster, br
     cluster.end("w2", signal.SIGKILL)
     cluster.start_worker("w2", transport=brokers[1])
 
-    assert cluster.order() == {3}
     block_until(lambda: "another broker" in refusals(cluster).get("w2", ""))
+
+    cluster.end("w2", signal.SIGKILL)
+    cluster.start_worker("w2", transport=brokers[0])
+    assert cluster.order() == {3}
 
 
 @pytest.mark.thorough

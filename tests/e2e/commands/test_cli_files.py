@@ -159,9 +159,8 @@ def test_the_page_undoes_only_what_its_preview_has_shown_and_redoes_it(program, 
     program.order("task", "m5", {"changes": []})
     tab.press("Undo")
     tab.confirm("Undo")
-    tab.shows("m4, m5", tab.card("What would happen"))
+    tab.shows("New: Covers 1 message of task m5", tab.card("What would happen"))
     assert read(program.work) == present
-    tab.press("Undo")
     tab.confirm("Undo")
     tab.follow("Redo")
     assert read(program.work) == FIRST | {"notes": b"a person's\n"}

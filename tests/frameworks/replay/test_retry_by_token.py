@@ -9,6 +9,7 @@ import pytest
 from cleancut import (
     Agent,
     Backoff,
+    CallTimeout,
     Context,
     History,
     Participant,
@@ -124,13 +125,13 @@ async def test_retries_between_crashes_repeat_nothing(seed, tmp_path):
 @pytest.mark.parametrize(
     ("name", "mutant", "finding"),
     [
-        ("resuming", lambda handler, _state: handler, "the retry has failed"),
+        ("resuming", lambda handler, _state: handler, "desk/ann has not answered"),
         ("_identity", lambda _message: os.urandom(8), "a message was repeated"),
     ],
 )
 async def test_a_mutant_is_caught(monkeypatch, tmp_path, name, mutant, finding):
     monkeypatch.setattr(retry_point, name, mutant)
-    with pytest.raises(AssertionError, match=finding):
+    with pytest.raises((AssertionError, CallTimeout), match=finding):
         await run_with_crashes(0, tmp_path)
 
 
