@@ -39,14 +39,18 @@ def logs_needed(state: LedgerState) -> set[str]:
     return hosts | {part.participant for part in state.suspended}
 
 
-def hand_to_workers(ledger: Ledger, policy: PolicySettings, in_database: Collection[str], *, at: int) -> None:
-    """End all sessions, and record whose logs are in the database. `at` is the wall clock, in nanoseconds."""
+def hand_to_workers(
+    ledger: Ledger, policy: PolicySettings, in_database: Collection[str], given_up: Collection[str], *, at: int
+) -> None:
+    """End all sessions, and record whose logs are in the database or lost. `at` is the wall clock, in nanoseconds."""
     state = ledger.state
     for number, record in enumerate(ledger.participants.all(), 1):
         if record.live:
             lost = MarkLostCommand(id=("move", number), term=state.term, session=record.session, cause="it was moved")
             ledger.apply(encode_command(lost, at=at))
         record.shared_log = record.id in in_database
+        if record.id in given_up and not record.shared_log:
+            record.damaged = True  # the workers would otherwise wait for this log without a limit
     assert not ledger.participants.live_count, "marking a live session as lost cannot fail"
     state.policy = policy
     state.leader = ""

@@ -126,7 +126,7 @@ class Move:
                 moving.require_equal(self._source, target)
                 moving.mark(target, closed="")
             held = self._logs.held_in(url, old.cluster, identity)
-            hand_to_workers(ledger, self._policy(ledger.policy), held, at=time.time_ns())
+            hand_to_workers(ledger, self._policy(ledger.policy), held, old.given_up, at=time.time_ns())
             if create_cluster(pool, old.cluster, self._store, self._secret, ledger.dump()).secret != self._secret:
                 _require_no_cluster(pool)
             return ledger
