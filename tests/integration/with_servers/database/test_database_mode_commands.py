@@ -136,6 +136,8 @@ def test_a_restore_requested_while_no_worker_runs_is_done_by_the_next_worker(wor
         workers.start(program=DESK)
         # The input of a worker that has left comes through a stand-in, so new input could overtake it.
         block_until(lambda: said("agent history desk/a", None).count("replied 2") == 2)
+        block_until(lambda: "desk/a" in said("turns list", None))  # the charge of the skipped order stands
+        said("turns accept desk/a --yes")
         assert order(team, "a", "4") == 3
 
 
