@@ -82,6 +82,21 @@ ERROR: Final[Schema] = {
                     "description": "for `rejected`: its attributes",
                 },
                 "warning": {"type": "string", "description": "for `rejected`: the attributes that JSON cannot hold"},
+                "setting": {"type": "string", "description": "for `bad-value`: the name of the value"},
+                "problem": {"type": "string", "description": "for `bad-value`: what is wrong with it"},
+                "starting": {"type": "boolean", "description": "for `no-agent`: participants are still joining"},
+                "differences": {
+                    "type": "array",
+                    "description": "for `preview-changed`: each consequence as it was shown, and as it is now",
+                    "items": {
+                        "type": "object",
+                        "required": ["before", "now"],
+                        "properties": {
+                            "before": {"anyOf": [{"$ref": f"{SCHEMAS}Consequence"}, {"type": "null"}]},
+                            "now": {"$ref": f"{SCHEMAS}Consequence"},
+                        },
+                    },
+                },
             },
         }
     },

@@ -178,6 +178,7 @@ STATED: Final[dict[str, dict[str, Any]]] = {
     "/v1/questions": {"participant": str, "enums": list[str]},
     "/v1/rules": {"rule": str, "through": int},
     "/v1/savepoints": {"epoch": int},
+    "/v1/status": {"work": dict[str, int] | None},
     "/v1/store/damage": {"objects": list[str], "checking": list[str]},
     "/v1/store/gc": {"give_up": list[int]},
     "/v1/whoami": {"role": str},

@@ -286,8 +286,8 @@ def _waiting(status: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _work(status: dict[str, Any]) -> list[dict[str, Any]]:
     """State the counts. These checks pass, because whatever is wrong with that work has a check of its own."""
-    lines = {"work": describe_work(status.get("work")), "people": describe_needs(status.get("needs_people"))}
-    return [check(name, ok=True, detail=detail, hint="") for name, detail in lines.items() if detail]
+    lines = [("work", describe_work(status.get("work"))), ("people", describe_needs(status.get("needs_people")))]
+    return [check(name, ok=True, detail=detail, hint="") for name, detail in lines if detail]
 
 
 def _expiry_checks(expiries: list[dict[str, Any]]) -> list[dict[str, Any]]:
