@@ -130,13 +130,13 @@ def _pages(tmp_path, monkeypatch):
     monkeypatch.setattr(UserWorkload, "begin", begin_with_page)
 
 
-def run(seed):
+def run(seed, fault="crash"):
     simulate(
         lambda: [Desk("ann"), Bystander("bob")],
         start=[(DESK, Say(order)) for order in ORDERS],
         seeds=[seed],
         crash_points=[],
-        faults=["crash"],
+        faults=[fault],
         durability="turn" if seed % 2 else "epoch",
         reset=lambda: world.reset(seed),
         answer=lambda _: True,
@@ -160,7 +160,6 @@ def updates_with(**fields):
 
 MUTANTS = {
     "nothing is discarded": (followers, "update_after", updates_with(discard=())),
-    "a rollback resets nothing": (followers, "update_after", updates_with(reset=False)),
     "new text continues void text": (following._Known, "grows_into", lambda *_: True),
 }
 
@@ -172,3 +171,14 @@ def test_a_mutant_is_caught(monkeypatch, mutant):
     monkeypatch.setattr(*MUTANTS[mutant])
     with pytest.raises(AssertionError, match="a page has"):
         [run(seed) for seed in range(0, 80, 2)]  # even seeds recover by rollback
+
+
+@pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:simulate. no fault met work")  # it tries one seed at a time
+def test_a_restore_of_an_older_epoch_must_reset_the_pages(monkeypatch):
+    """A crash seldom takes back a saved item, because an epoch follows each turn closely."""
+    for seed in range(1, 12, 2):  # odd seeds log their turns, which a restore needs
+        run(seed, "restore")
+    monkeypatch.setattr(followers, "update_after", updates_with(reset=False))
+    with pytest.raises(AssertionError, match="a page has"):
+        [run(seed, "restore") for seed in range(1, 12, 2)]
