@@ -44,6 +44,7 @@ def test_every_view_shows_the_same_substates_and_counts(shop, tab):
     shop.api("tasks/trip/b/cancel", {})
     shop.give("desk/a", "Say", "sold-out", text="buy")
     shop.give("desk/b", "Say", "in-doubt", text="pay")
+    block_until(lambda: shop.api("status")["waiting"]["count"])  # until it is parked, a later call can pass it
     shop.give("desk/b", "Say", "too-late", text="buy")
     shop.api("tasks/too-late/cancel", {})
 
