@@ -125,14 +125,16 @@ async def test_retries_between_crashes_repeat_nothing(seed, tmp_path):
 @pytest.mark.parametrize(
     ("name", "mutant", "finding"),
     [
-        ("resuming", lambda handler, _state: handler, "desk/ann has not answered"),
+        ("resuming", lambda handler, _state: handler, "has finished perform, and ends with Rejected"),
         ("_identity", lambda _message: os.urandom(8), "a message was repeated"),
     ],
 )
-async def test_a_mutant_is_caught(monkeypatch, tmp_path, name, mutant, finding):
+async def test_a_mutant_is_caught(monkeypatch, tmp_path, caplog, name, mutant, finding):
     monkeypatch.setattr(retry_point, name, mutant)
-    with pytest.raises((AssertionError, CallTimeout), match=finding):
+    with pytest.raises((AssertionError, CallTimeout)) as caught:
         await run_with_crashes(0, tmp_path)
+    # A timeout proves nothing by itself, so the log must say why the agent has stopped.
+    assert finding in (caplog.text if caught.type is CallTimeout else str(caught.value))
 
 
 async def test_a_lasting_error_or_a_later_message_makes_the_rejection_final(tmp_path):
