@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from participant.agents.restoration import RESTORED_TYPE
+from participant.logs.inputs import came_with_token
 from protocol.channels.items import KIND_MESSAGE, item_kind, message_payload
 from protocol.channels.resumption import lineage_of
 from protocol.envelope import OUTSIDE, Envelope
@@ -39,7 +40,7 @@ from simulations.oracles.recovery.timers import check_due, timers_of
 from simulations.world.violations import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Container, Iterable, Mapping, Sequence
 
     from coordinator.ledger import Ledger
     from participant.agents.hosting.host import AgentHost
@@ -91,6 +92,25 @@ class RecoveryPoint:
         """Events of its lineage in the ground truth."""
         self.outputs = outputs
         """Outputs that its lineage had emitted."""
+
+    def deliver_waiting(self, named: Container[str]) -> None:
+        """Move unrouted messages to the named agents that a restore has placed here.
+
+        The router does so without a log record, just after the lineage has begun. So the base includes it.
+        """
+        waiting, self.unrouted = self.unrouted, []
+        for target, data in waiting:
+            if target not in named:
+                self.unrouted.append((target, data))
+                continue
+            message = _decode(data)
+            if came_with_token(message.source, message.id):
+                if message.id in self.had:
+                    continue
+                self.had |= {message.id}
+            agent = self.agents[target]
+            mailbox = sorted([*agent.mailbox, data], key=lambda each: _ordering_key(_decode(each)))
+            self.agents[target] = agent._replace(mailbox=mailbox)
 
 
 class CapturedAgent(NamedTuple):
@@ -194,6 +214,8 @@ class Turns:
         point = before or self.recovery_point(process, number)
         point.number = number
         point.agents = process.agents_now()
+        if point.unrouted:
+            point.deliver_waiting({host.id for host in process.sleep.hosts() if not host.on_demand})
         self._lineages[_key(process)] = _Lineage(process, point)
         self._claimed.pop(process.name, None)
 
